@@ -1,8 +1,9 @@
 //! Compiles the `.proto` files without protoc.
 
+use std::path::PathBuf;
+
 use heck::ToSnakeCase;
 use prost_types::FileDescriptorSet;
-use std::path::PathBuf;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -42,12 +43,15 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Generates the macro `for_each_kind!`. A kind is a message `K` whose `KService` has a `Watch` call.
+/// Generates the macro `for_each_kind!`. A kind is a message `K` whose `KService` has a `Watch`
+/// call.
 fn kinds_macro(all: &FileDescriptorSet) -> String {
     let public = || all.file.iter().filter(|file| file.package() == "dray.v1");
     let has_conditions = |name: &str| {
         let mut messages = public().flat_map(|file| &file.message_type);
-        messages.any(|one| one.name() == name && one.field.iter().any(|field| field.name() == "conditions"))
+        messages.any(|one| {
+            one.name() == name && one.field.iter().any(|field| field.name() == "conditions")
+        })
     };
     let kinds = public().flat_map(|file| &file.service).filter_map(|service| {
         let kind = service.name().strip_suffix("Service")?;
@@ -58,10 +62,11 @@ fn kinds_macro(all: &FileDescriptorSet) -> String {
             (false, false) => "none",
         };
         let one = kind.to_snake_case();
-let many = plural.to_snake_case();
+        let many = plural.to_snake_case();
         Some(format!(
-            "$define!({kind}, {place}, {one}_service_client::{kind}ServiceClient, get_{one}(Get{kind}Request), \
-             list_{many}(List{plural}Request), watch_{many}(Watch{plural}Request));"
+            "$define!({kind}, {place}, {one}_service_client::{kind}ServiceClient, \
+             get_{one}(Get{kind}Request), list_{many}(List{plural}Request), \
+             watch_{many}(Watch{plural}Request));"
         ))
     });
     format!(
@@ -73,7 +78,8 @@ let many = plural.to_snake_case();
 }
 
 fn files_in(dir: &str) -> Result<Vec<PathBuf>> {
-    let mut files = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    let mut files =
+        std::fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
     files.sort();
     Ok(files)
 }

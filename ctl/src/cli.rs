@@ -6,20 +6,22 @@ mod names;
 #[cfg(test)]
 mod reference;
 
+use std::process::ExitCode;
+
+use clap::{FromArgMatches, Parser, Subcommand};
+use dray_model::secret::SecretKind::{Config, Secret};
+
 use crate::cmd::context;
 use crate::cmd::{
-    apply, attach, audit, auth, backup, balancer, checkpoint, cluster, commit, completion, convert, cordon,
-    cp, debug, delete, describe, diff, doctor, drain, edit, exec, explain, get, image, ingress, join,
-    join_token, label, leave, local, logs, migrate, namespace, node, pause, port_forward, proxy, rebalance,
-    registry, restart, rollout, run, scale, scheduler, secret, stats, taint, token, top, ui, user, version,
-    volume, wait, why,
+    apply, attach, audit, auth, backup, balancer, checkpoint, cluster, commit, completion, convert,
+    cordon, cp, debug, delete, describe, diff, doctor, drain, edit, exec, explain, get, image,
+    ingress, join, join_token, label, leave, local, logs, migrate, namespace, node, pause,
+    port_forward, proxy, rebalance, registry, restart, rollout, run, scale, scheduler, secret,
+    stats, taint, token, top, ui, user, version, volume, wait, why,
 };
 use crate::connection::Connection;
 use crate::error::bail_usage;
 use crate::output::Printer;
-use clap::{FromArgMatches, Parser, Subcommand};
-use dray_model::secret::SecretKind::{Config, Secret};
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -72,7 +74,8 @@ pub(crate) struct Cli {
 impl Cli {
     /// Parses the process's arguments. Exits after printing help or a usage error.
     pub(crate) fn from_args() -> Cli {
-        let parsed = help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+        let parsed =
+            help::command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
         parsed.unwrap_or_else(|error| help::with_hint(error).exit())
     }
 }
@@ -209,9 +212,10 @@ pub(crate) enum Command {
 pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let connection = &match cli.command {
         // These work without a cluster, and must work with a broken configuration file.
-        Command::Context(_) | Command::Completion(_) | Command::Convert(_) | Command::Explain(_) => {
-            cli.connection
-        }
+        Command::Context(_)
+        | Command::Completion(_)
+        | Command::Convert(_)
+        | Command::Explain(_) => cli.connection,
         Command::Join(_) | Command::Leave(_) | Command::Doctor(_) => cli.connection,
         Command::Cluster(ref args) if args.is_init() => cli.connection,
         Command::Local(_) if cli.connection.context.is_some() => {
@@ -224,7 +228,11 @@ pub(crate) async fn run(cli: Cli, out: &mut Printer) -> anyhow::Result<ExitCode>
     dispatch(names::parse_in(connection.namespace(), std::env::args_os())?, connection, out).await
 }
 
-async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+async fn dispatch(
+    command: Command,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let client = || connection.client();
     let namespace = connection.namespace();
     match command {
@@ -293,8 +301,9 @@ async fn dispatch(command: Command, connection: &Connection, out: &mut Printer) 
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::CommandFactory;
+
+    use super::*;
 
     #[test]
     fn cli_definition_is_valid() {
@@ -321,7 +330,8 @@ mod tests {
         "get wl redis -o json",
         "describe task/redis-0",
         "migrate redis-0 web-1 --group --to node-2 --wait",
-        "migrate -l app=shop -g --mode precopy --downtime-budget 50ms --copy-timeout 30m --on-timeout force",
+        "migrate -l app=shop -g --mode precopy --downtime-budget 50ms --copy-timeout 30m \
+         --on-timeout force",
         "migrate redis-0 --bandwidth 50Mi --dry-run -o json",
         "delete workload redis --wait",
         "delete -f dir",
@@ -382,9 +392,11 @@ mod tests {
         "image import redis.tar --name redis:7",
         "image list -o json",
         "image build -t shop:2 --build-arg A=1 . -- --no-cache",
-        "registry login r.example -u alice --password-stdin --authority ca.pem --mirror a.b --mirror c.d",
+        "registry login r.example -u alice --password-stdin --authority ca.pem --mirror a.b \
+         --mirror c.d",
         "checkpoint create redis-0",
-        "checkpoint create task/redis-0 --name before --leave-running --base redis-0-7 --no-wait -o json",
+        "checkpoint create task/redis-0 --name before --leave-running --base redis-0-7 --no-wait \
+         -o json",
         "checkpoint list -o wide",
         "checkpoint describe before",
         "checkpoint restore before",

@@ -1,5 +1,5 @@
-//! The `clusterctl` subcommands, one module each. A subcommand reads its arguments, sends requests to the
-//! cluster, and prints the responses through `output`.
+//! The `clusterctl` subcommands, one module each. A subcommand reads its arguments, sends requests
+//! to the cluster, and prints the responses through `output`.
 
 pub(crate) mod apply;
 pub(crate) mod attach;
@@ -58,11 +58,12 @@ pub(crate) mod volume;
 pub(crate) mod wait;
 pub(crate) mod why;
 
+use dray_client::request_id;
+use dray_linux::clock::unix_ms;
+
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::{Format, PrintOptions, Scope};
-use dray_client::request_id;
-use dray_linux::clock::unix_ms;
 
 /// The exit code after Ctrl-C: 128 + SIGINT, by shell convention.
 const EXIT_INTERRUPTED: u8 = 130;
@@ -86,8 +87,8 @@ fn style(format: Format) -> PrintOptions<'static> {
     PrintOptions { format, headers: true, now_ms: unix_ms(), scope: Scope::FULL_NAMES }
 }
 
-/// Parses workload names from command-line arguments. `verb` is the past participle, such as "scaled", for
-/// the error message if an argument names another kind of object.
+/// Parses workload names from command-line arguments. `verb` is the past participle, such as
+/// "scaled", for the error message if an argument names another kind of object.
 fn workloads(args: &[String], namespace: &str, verb: &str) -> anyhow::Result<Vec<String>> {
     let ObjectSelection { kind, names } =
         ObjectSelection::parse_with_default_kind(ObjectKind::Workload, args, namespace)?;

@@ -1,7 +1,9 @@
-//! Finds the schedulers to connect to, and the certificates to use. `context::resolve` has already filled in
-//! the flags from the environment and the current context.
+//! Finds the schedulers to connect to, and the certificates to use. `context::resolve` has already
+//! filled in the flags from the environment and the current context.
 
-use crate::error::{UsageError, bail_usage};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use anyhow::Context as _;
 use clap::Args;
 use dray_client::Client;
@@ -11,21 +13,23 @@ use dray_model::installed::SCHEDULER_SOCKET;
 use dray_model::namespace;
 use dray_pki::tls::{self, Credentials};
 use serde::{Deserialize, Serialize};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+
+use crate::error::{UsageError, bail_usage};
 
 /// Global flags that select the cluster and the client certificate.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connection {
-    /// Name of the context to use, instead of the current one (see `clusterctl context`) [env: DRAY_CONTEXT]
+    /// Name of the context to use, instead of the current one (see `clusterctl context`) [env:
+    /// DRAY_CONTEXT]
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub(crate) context: Option<String>,
-    /// Namespace of the names and lists in this command (default: the context's, or `default`) [env:
-    /// DRAY_NAMESPACE]
+    /// Namespace of the names and lists in this command (default: the context's, or `default`)
+    /// [env: DRAY_NAMESPACE]
     #[arg(short, long, global = true, value_name = "NAMESPACE", value_parser = parse_namespace)]
     pub(crate) namespace: Option<String>,
-    /// The namespace of the environment or the context. Unlike `--namespace`, a manifest may override it.
+    /// The namespace of the environment or the context. Unlike `--namespace`, a manifest may
+    /// override it.
     #[arg(skip)]
     pub(crate) default_namespace: Option<String>,
     /// Scheduler address; can be repeated [env: DRAY_SERVER, comma-separated]
@@ -109,7 +113,8 @@ pub(crate) enum EndpointsError {
     NoCertificates,
     /// Certificates were given, but the connection would use a Unix socket, which ignores them.
     #[error(
-        "--cert-dir, --ca, --cert and --key require --server HOST:PORT: Unix sockets do not use certificates"
+        "--cert-dir, --ca, --cert and --key require --server HOST:PORT: Unix sockets do not use \
+         certificates"
     )]
     UnusedCertificates,
     /// No scheduler was specified, and none was found on this machine.
@@ -128,8 +133,8 @@ pub(crate) enum EndpointsError {
 pub(crate) struct HostEnv<'a> {
     /// Reads an environment variable.
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
-    /// Lists the scheduler API sockets of the local (single-machine) cluster in the given directory, in
-    /// scheduler order.
+    /// Lists the scheduler API sockets of the local (single-machine) cluster in the given
+    /// directory, in scheduler order.
     pub(crate) sockets: &'a dyn Fn(&Path) -> Vec<PathBuf>,
     /// Whether a file exists.
     pub(crate) exists: &'a dyn Fn(&Path) -> bool,
@@ -138,7 +143,10 @@ pub(crate) struct HostEnv<'a> {
 impl Connection {
     /// Returns the namespace that names on the command line are relative to.
     pub(crate) fn namespace(&self) -> &str {
-        self.namespace.as_deref().or(self.default_namespace.as_deref()).unwrap_or(namespace::DEFAULT)
+        self.namespace
+            .as_deref()
+            .or(self.default_namespace.as_deref())
+            .unwrap_or(namespace::DEFAULT)
     }
 
     pub(crate) fn has_address(&self) -> bool {
@@ -162,18 +170,25 @@ impl Connection {
 
     /// Returns the schedulers that the flags name, or else those on this machine.
     pub(crate) fn endpoints(&self) -> Result<Endpoints, EndpointsError> {
-        self.endpoints_in(&HostEnv { variable: &variable, sockets: &sockets, exists: &|path| path.exists() })
+        self.endpoints_in(&HostEnv {
+            variable: &variable,
+            sockets: &sockets,
+            exists: &|path| path.exists(),
+        })
     }
 
-    /// Returns the directory of the local (single-machine) cluster that the flags and environment select,
-    /// whether or not it is running, or `None` if they select another cluster.
+    /// Returns the directory of the local (single-machine) cluster that the flags and environment
+    /// select, whether or not it is running, or `None` if they select another cluster.
     pub(crate) fn local_dir(&self) -> Option<PathBuf> {
         self.local_dir_in(&variable)
     }
 
     fn local_dir_in(&self, variable: &dyn Fn(&str) -> Option<String>) -> Option<PathBuf> {
         let local = local_dir(variable);
-        let meant = self.socket.as_ref().map_or(self.server.is_empty(), |socket| socket.starts_with(&local));
+        let meant = self
+            .socket
+            .as_ref()
+            .map_or(self.server.is_empty(), |socket| socket.starts_with(&local));
         meant.then_some(local)
     }
 
@@ -182,10 +197,13 @@ impl Connection {
         let sockets = match &self.socket {
             Some(socket) => vec![socket.clone()],
             None if self.server.is_empty() => {
-                let system = Some(PathBuf::from(SCHEDULER_SOCKET)).filter(|path| (host.exists)(path));
+                let system =
+                    Some(PathBuf::from(SCHEDULER_SOCKET)).filter(|path| (host.exists)(path));
                 (host.sockets)(&local).into_iter().chain(system).collect()
             }
-            None => return self.servers(Some(local.join("admin")).filter(|dir| (host.exists)(dir))),
+            None => {
+                return self.servers(Some(local.join("admin")).filter(|dir| (host.exists)(dir)));
+            }
         };
         if sockets.is_empty() {
             return Err(EndpointsError::NoCluster { local: local.display().to_string() });
@@ -196,12 +214,14 @@ impl Connection {
         Ok(Endpoints::Sockets(sockets))
     }
 
-    /// Returns the `--server` addresses. Each certificate file comes from its flag, else from the certificate
-    /// directory, else from the local cluster's `admin_dir`.
+    /// Returns the `--server` addresses. Each certificate file comes from its flag, else from the
+    /// certificate directory, else from the local cluster's `admin_dir`.
     fn servers(&self, admin_dir: Option<PathBuf>) -> Result<Endpoints, EndpointsError> {
         let dir = self.cert_dir.clone().or(admin_dir);
         let file = |flag: &Option<PathBuf>, name: &str| {
-            flag.clone().or_else(|| Some(dir.as_ref()?.join(name))).ok_or(EndpointsError::NoCertificates)
+            flag.clone()
+                .or_else(|| Some(dir.as_ref()?.join(name)))
+                .ok_or(EndpointsError::NoCertificates)
         };
         let certificates = match (&self.token, &self.saved_ca) {
             (Some(_), Some(text)) if self.ca.is_none() && self.cert_dir.is_none() => {
@@ -244,7 +264,9 @@ mod tests {
 
     fn decide(flags: &Connection, variables: &[(&str, &str)], there: &[&str]) -> String {
         let around = HostEnv {
-            variable: &|name| variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned()),
+            variable: &|name| {
+                variables.iter().find(|(n, _)| *n == name).map(|(_, v)| (*v).to_owned())
+            },
             sockets: &|dir| {
                 let sockets = (1..=2).map(|n| dir.join(format!("scheduler-{n}/api.sock")));
                 sockets.filter(|path| there.contains(&path.to_str().unwrap())).collect()
@@ -256,7 +278,9 @@ mod tests {
             Ok(Endpoints::Servers { servers, certificates: Certificates::Files(files) }) => {
                 format!("{servers:?} {}", files.key.display())
             }
-            Ok(Endpoints::Servers { servers, certificates }) => format!("{servers:?} {certificates:?}"),
+            Ok(Endpoints::Servers { servers, certificates }) => {
+                format!("{servers:?} {certificates:?}")
+            }
             Err(error) => error.to_string().lines().next().unwrap().into(),
         }
     }
@@ -275,7 +299,8 @@ mod tests {
                 &none,
                 vec![],
                 vec![],
-                "no cluster found: no local cluster in /var/lib/dray/local and no scheduler at /run/dray-scheduler/api.sock",
+                "no cluster found: no local cluster in /var/lib/dray/local and no scheduler at \
+                 /run/dray-scheduler/api.sock",
             ),
             (
                 &none,
@@ -296,7 +321,8 @@ mod tests {
                 &server,
                 vec![("DRAY_SOCKET", "/e")],
                 vec![],
-                "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and key.pem), or --ca, --cert and --key",
+                "--server requires certificates: add --cert-dir DIR (with ca.pem, cert.pem and \
+                 key.pem), or --ca, --cert and --key",
             ),
             (&context, vec![("DRAY_CERT_DIR", "/x")], vec![], r#"["a:1"] /c/key.pem"#),
             (&key, vec![], vec![], r#"["a:1"] /k"#),
@@ -306,7 +332,9 @@ mod tests {
             assert_eq!(decide(flags, &variables, &there), expected);
         }
         let default = Connection { context: Some("default".into()), ..Default::default() };
-        assert!(decide(&default, &[("DRAY_SERVER", "prod:1"), at], &local).contains("/l/scheduler-2"));
+        assert!(
+            decide(&default, &[("DRAY_SERVER", "prod:1"), at], &local).contains("/l/scheduler-2")
+        );
         let only_context = Connection { server: Vec::new(), ..context };
         assert!(decide(&only_context, &[at], &local).contains("require --server"));
         assert_eq!(decide(&only_context, &[("DRAY_SERVER", "a:1")], &[]), r#"["a:1"] /c/key.pem"#);
@@ -329,8 +357,9 @@ mod tests {
             (named(&[], None), &[("DRAY_SERVER", "a:1")], false),
         ] {
             let all = [variables, &[("DRAY_LOCAL_DIR", "/l")]].concat();
-            let variable =
-                |name: &str| all.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
+            let variable = |name: &str| {
+                all.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned())
+            };
             let found = resolved(&flags, &variable).local_dir_in(&variable);
             assert_eq!(found, local.then(|| PathBuf::from("/l")), "{flags:?} {variables:?}");
         }

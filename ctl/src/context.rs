@@ -1,13 +1,15 @@
 //! Named connections to clusters, saved in `~/.config/dray/config.yaml`.
 
-use crate::connection::{Connection, Token, parse_namespace, variable};
-use crate::output::yaml;
-use anyhow::{Context as _, Result};
-use dray_linux::file::replace_file;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::PathBuf;
+
+use anyhow::{Context as _, Result};
+use dray_linux::file::replace_file;
+use serde::{Deserialize, Serialize};
+
+use crate::connection::{Connection, Token, parse_namespace, variable};
+use crate::output::yaml;
 
 /// Name of the built-in connection context, which selects whichever cluster runs on this machine.
 pub(crate) const DEFAULT: &str = "default";
@@ -45,8 +47,9 @@ pub(crate) fn resolve(flags: Connection) -> Result<Connection> {
     resolve_with(flags, &variable, ClientConfig::load)
 }
 
-/// Resolves connection settings: flags override environment variables, which override the current context. So
-/// a script that specifies a cluster never reaches the one that the user last switched to.
+/// Resolves connection settings: flags override environment variables, which override the current
+/// context. So a script that specifies a cluster never reaches the one that the user last switched
+/// to.
 pub(crate) fn resolve_with(
     mut flags: Connection,
     variable: &dyn Fn(&str) -> Option<String>,
@@ -55,17 +58,21 @@ pub(crate) fn resolve_with(
     if flags.context.is_none() && !flags.has_address() {
         flags.socket = variable("DRAY_SOCKET").map(PathBuf::from);
         let servers = variable("DRAY_SERVER").filter(|_| flags.socket.is_none());
-        flags.server = servers.iter().flat_map(|list| list.split(',')).map(|one| one.trim().into()).collect();
+        flags.server =
+            servers.iter().flat_map(|list| list.split(',')).map(|one| one.trim().into()).collect();
     }
-    let name = flags.context.clone().or_else(|| variable("DRAY_CONTEXT").filter(|_| !flags.has_address()));
-    let context = if name.is_none() && (flags.has_address() || variable("DRAY_LOCAL_DIR").is_some()) {
+    let name =
+        flags.context.clone().or_else(|| variable("DRAY_CONTEXT").filter(|_| !flags.has_address()));
+    let context = if name.is_none() && (flags.has_address() || variable("DRAY_LOCAL_DIR").is_some())
+    {
         ClusterContext::default()
     } else {
         let config = load()?;
         config.get(name.as_deref().unwrap_or(config.current()))?
     };
     let saved_dir = context.cert_dir.filter(|_| flags.socket.is_none());
-    // Certificates on the command line may be for another cluster than the token. `--cert-dir` may have only the CA's.
+    // Certificates on the command line may be for another cluster than the token. `--cert-dir` may
+    // have only the CA's.
     let saved = context.token.filter(|_| flags.cert.is_none() && flags.cert_dir.is_none());
     let env = variable("DRAY_TOKEN").map(Token).filter(|_| flags.cert.is_none());
     flags.token = if flags.context.is_some() { saved } else { env.or(saved) };
@@ -75,9 +82,11 @@ pub(crate) fn resolve_with(
         flags.socket = context.socket;
     }
     let uses_tls = flags.socket.is_none() && !flags.server.is_empty();
-    let env_dir =
-        variable("DRAY_CERT_DIR").filter(|_| uses_tls && flags.saved_ca.is_none()).map(PathBuf::from);
-    let cert_dir = if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
+    let env_dir = variable("DRAY_CERT_DIR")
+        .filter(|_| uses_tls && flags.saved_ca.is_none())
+        .map(PathBuf::from);
+    let cert_dir =
+        if flags.context.is_some() { saved_dir.or(env_dir) } else { env_dir.or(saved_dir) };
     flags.cert_dir = flags.cert_dir.or(cert_dir);
     let saved = context.namespace;
     let env = variable("DRAY_NAMESPACE");
@@ -89,7 +98,8 @@ pub(crate) fn resolve_with(
 impl ClusterContext {
     /// Whether `new` is for the same cluster. A rotation changes the CA, but not the addresses.
     pub(crate) fn is_renewed_by(&self, new: &ClusterContext) -> bool {
-        let has_servers = !new.servers.is_empty() && new.servers.iter().all(|one| self.servers.contains(one));
+        let has_servers =
+            !new.servers.is_empty() && new.servers.iter().all(|one| self.servers.contains(one));
         self.ca.is_some() && (self.ca == new.ca || has_servers)
     }
 }
@@ -135,8 +145,11 @@ impl ClientConfig {
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<ClusterContext> {
-        let found =
-            if name == DEFAULT { Some(ClusterContext::default()) } else { self.contexts.get(name).cloned() };
+        let found = if name == DEFAULT {
+            Some(ClusterContext::default())
+        } else {
+            self.contexts.get(name).cloned()
+        };
         found.with_context(|| {
             format!("context {name:?} not found; `clusterctl context list` shows the contexts")
         })
@@ -150,8 +163,11 @@ pub(crate) fn key_path(cluster_id: &str) -> Result<PathBuf> {
 }
 
 fn path() -> Option<PathBuf> {
-    let config_home = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
-    variable("DRAY_CONFIG").or_else(|| Some(config_home()? + "/dray/config.yaml")).map(PathBuf::from)
+    let config_home =
+        || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
+    variable("DRAY_CONFIG")
+        .or_else(|| Some(config_home()? + "/dray/config.yaml"))
+        .map(PathBuf::from)
 }
 
 #[cfg(test)]
@@ -160,8 +176,8 @@ mod tests {
 
     #[test]
     fn flags_win_over_variables_and_variables_over_the_current_context() {
-        let file =
-            "{currentContext: prod, contexts: {prod: {servers: [p], certDir: /p}, test: {servers: [t]}}}";
+        let file = "{currentContext: prod, contexts: {prod: {servers: [p], certDir: /p}, test: \
+                    {servers: [t]}}}";
         let named = |name: &str| Connection { context: Some(name.into()), ..Default::default() };
         let server = Connection { server: vec!["flag".into()], ..Default::default() };
         for (flags, (name, value), expected) in [
@@ -176,7 +192,11 @@ mod tests {
         ] {
             let variable = |asked: &str| (asked == name).then(|| value.to_owned());
             let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?));
-            assert_eq!(resolved.ok().map(|flags| flags.server.concat()).as_deref(), expected, "{name}");
+            assert_eq!(
+                resolved.ok().map(|flags| flags.server.concat()).as_deref(),
+                expected,
+                "{name}"
+            );
         }
     }
 
@@ -195,15 +215,16 @@ mod tests {
             let context = context.map(String::from);
             let flags = Connection { namespace, context, ..Default::default() };
             let variable = |name: &str| env.filter(|_| name == "DRAY_NAMESPACE").map(String::from);
-            let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).ok();
+            let resolved =
+                resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).ok();
             assert_eq!(resolved.as_ref().map(Connection::namespace), expected);
         }
     }
 
     #[test]
     fn token_variable_is_never_sent_to_a_named_context() {
-        let file =
-            "{currentContext: prod, contexts: {prod: {servers: [p], token: saved}, test: {servers: [t]}}}";
+        let file = "{currentContext: prod, contexts: {prod: {servers: [p], token: saved}, test: \
+                    {servers: [t]}}}";
         for (context, env, expected) in [
             (None, None, Some("saved")),
             (None, Some("env"), Some("env")),
@@ -212,24 +233,31 @@ mod tests {
         ] {
             let flags = Connection { context: context.map(String::from), ..Default::default() };
             let variable = |name: &str| env.filter(|_| name == "DRAY_TOKEN").map(String::from);
-            let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
+            let resolved =
+                resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
             assert_eq!(resolved.token.map(|token| token.0).as_deref(), expected);
         }
     }
 
     #[test]
     fn token_is_not_combined_with_certificates_of_another_origin() {
-        let file = "{currentContext: prod, contexts: {prod: {servers: [p], token: saved, ca: pem}}}";
-        let variable = |name: &str| ["DRAY_TOKEN", "DRAY_CERT_DIR"].contains(&name).then(|| "env".to_owned());
-        let resolve = |flags| resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
-        assert_eq!(resolve(Connection { cert: Some("/c".into()), ..Default::default() }).token, None);
+        let file =
+            "{currentContext: prod, contexts: {prod: {servers: [p], token: saved, ca: pem}}}";
+        let variable =
+            |name: &str| ["DRAY_TOKEN", "DRAY_CERT_DIR"].contains(&name).then(|| "env".to_owned());
+        let resolve =
+            |flags| resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
+        assert_eq!(
+            resolve(Connection { cert: Some("/c".into()), ..Default::default() }).token,
+            None
+        );
         assert_eq!(resolve(Connection::default()).cert_dir, None);
     }
 
     #[test]
     fn cert_dir_variable_wins_over_the_current_context_but_not_over_a_named_one() {
-        let file =
-            "{currentContext: prod, contexts: {prod: {servers: [p], certDir: /p}, test: {servers: [t]}}}";
+        let file = "{currentContext: prod, contexts: {prod: {servers: [p], certDir: /p}, test: \
+                    {servers: [t]}}}";
         let variable = |name: &str| (name == "DRAY_CERT_DIR").then(|| "/e".to_owned());
         for (context, expected) in [
             (None, Some("/e")),
@@ -238,7 +266,8 @@ mod tests {
             (Some(DEFAULT), None),
         ] {
             let flags = Connection { context: context.map(String::from), ..Default::default() };
-            let resolved = resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
+            let resolved =
+                resolve_with(flags, &variable, || Ok(serde_saphyr::from_str(file)?)).unwrap();
             assert_eq!(resolved.cert_dir, expected.map(PathBuf::from), "{context:?}");
         }
     }

@@ -1,17 +1,19 @@
 //! Deletes objects of any kind, and waits until they are gone.
 
+use std::process::ExitCode;
+use std::time::Duration;
+
+use dray_api::Object as _;
+use dray_client::{CallError, Client, Selection, request_id};
+use dray_proto::v1::{Task, TaskPhase};
+use tonic::Code;
+
 use crate::error::bail_usage;
 use crate::object::{self, Deletion, Object, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::output::text::dry_suffix;
 use crate::wait::{WaitFlags, with_timeout};
-use dray_api::Object as _;
-use dray_client::{CallError, Client, Selection, request_id};
-use dray_proto::v1::{Task, TaskPhase};
-use std::process::ExitCode;
-use std::time::Duration;
-use tonic::Code;
 
 /// Interval between checks whether a deleted object still exists.
 const DELETION_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +34,13 @@ pub(crate) struct DeleteOptions {
 impl DeleteOptions {
     fn request(self, name: &str) -> Deletion {
         let DeleteOptions { dry_run, force, volumes, .. } = self;
-        Deletion { name: name.to_owned(), force, volumes, request_id: request_id(), validate_only: dry_run }
+        Deletion {
+            name: name.to_owned(),
+            force,
+            volumes,
+            request_id: request_id(),
+            validate_only: dry_run,
+        }
     }
 }
 
@@ -70,13 +78,15 @@ pub(crate) async fn report_when_deleted(
     Ok(deleted.names.iter().try_for_each(|name| out.line(format_args!("{kind}/{name} {done}")))?)
 }
 
-/// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the request.
+/// Whether objects of this kind are deleted asynchronously, after the schedulers have accepted the
+/// request.
 fn is_deleted_asynchronously(kind: ObjectKind) -> bool {
     matches!(kind, ObjectKind::Workload | ObjectKind::Node | ObjectKind::Namespace)
 }
 
-/// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and continues
-/// with the rest. The caller prints the result for kinds that are deleted asynchronously (see [`is_deleted_asynchronously`]).
+/// Deletes objects and returns the deleted ones. If a deletion is rejected, prints the error and
+/// continues with the rest. The caller prints the result for kinds that are deleted asynchronously
+/// (see [`is_deleted_asynchronously`]).
 pub(crate) async fn delete_objects(
     client: &Client,
     target: &ObjectSelection,
@@ -96,7 +106,11 @@ pub(crate) async fn delete_objects(
         match client.call(|channel| delete(channel, request.clone())).await {
             Ok(name) if is_deleted_asynchronously(kind) && !options.dry_run => deleted.push(name),
             Ok(name) => {
-                out.line(format_args!("{}/{name} deleted{}", kind.singular(), dry_suffix(options.dry_run)))?;
+                out.line(format_args!(
+                    "{}/{name} deleted{}",
+                    kind.singular(),
+                    dry_suffix(options.dry_run)
+                ))?;
                 deleted.push(name);
             }
             Err(error) if options.ignore_not_found && error.code() == Some(Code::NotFound) => {}
@@ -125,7 +139,8 @@ pub(crate) async fn delete_quietly(
     Ok(())
 }
 
-/// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost node.
+/// Returns a progress message suffix that explains what delays a deletion, such as a task on a lost
+/// node.
 async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<String> {
     if kind == ObjectKind::Node {
         return Ok("; a node is removed once its agent has stopped and it is marked lost".into());
@@ -137,7 +152,8 @@ async fn delay_reason(client: &Client, kind: ObjectKind, name: &str) -> anyhow::
         let id = task.name();
         let node = &task.node;
         format!(
-            "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl delete node {node} --force`"
+            "; {id} is on lost node {node}. If the machine is permanently down, run `clusterctl \
+             delete node {node} --force`"
         )
     };
     Ok(lost.map(why).unwrap_or_default())
@@ -153,7 +169,9 @@ pub(crate) async fn wait_until_deleted(
         loop {
             match object::get(client, target.kind, name).await {
                 Ok(Object::Workload(new)) if !object::workload_status(&new).deleting => break,
-                Ok(Object::Namespace(new)) if !new.status.as_ref().is_some_and(|status| status.deleting) => {
+                Ok(Object::Namespace(new))
+                    if !new.status.as_ref().is_some_and(|status| status.deleting) =>
+                {
                     break;
                 }
                 Ok(Object::Node(node)) if !node.deleting => {
@@ -162,7 +180,8 @@ pub(crate) async fn wait_until_deleted(
                 Ok(_) => {
                     let why = delay_reason(client, target.kind, name).await?;
                     let kind = target.kind.singular();
-                    waiting.set_message(out, format!("{kind}/{name}: waiting for termination{why}"));
+                    waiting
+                        .set_message(out, format!("{kind}/{name}: waiting for termination{why}"));
                 }
                 Err(error) if error.code() == Some(Code::NotFound) => break,
                 Err(error) => return Err(error.into()),

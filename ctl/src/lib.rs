@@ -1,9 +1,9 @@
 //! `clusterctl`: the command line of a Dray cluster.
 //!
-//! `cli` has the command line, and `cmd` one module per command. Below them, `cluster_status`, `deletion`,
-//! `env_var`, `wait`, `stream` and `render` are shared by commands; `object` has the kinds of objects,
-//! `manifest` reads files, `connection` finds the schedulers, `machine` sets up machines, and only `output`
-//! prints.
+//! `cli` has the command line, and `cmd` one module per command. Below them, `cluster_status`,
+//! `deletion`, `env_var`, `wait`, `stream` and `render` are shared by commands; `object` has the
+//! kinds of objects, `manifest` reads files, `connection` finds the schedulers, `machine` sets up
+//! machines, and only `output` prints.
 
 mod cli;
 mod cluster_status;
@@ -36,7 +36,8 @@ pub fn run() -> ExitCode {
     let runtime = match tokio::runtime::Runtime::new() {
         Ok(runtime) => runtime,
         Err(cause) => {
-            return out.failure(&anyhow::Error::new(cause).context("failed to start the async runtime"));
+            return out
+                .failure(&anyhow::Error::new(cause).context("failed to start the async runtime"));
         }
     };
     let result = runtime.block_on(cli::run(cli, &mut out));
@@ -45,8 +46,13 @@ pub fn run() -> ExitCode {
     result.unwrap_or_else(|error| out.failure(&error))
 }
 
-/// Reads and validates manifests and Compose files as `apply -f` does, without a cluster. The fuzz targets call this.
+/// Reads and validates manifests and Compose files as `apply -f` does, without a cluster. The fuzz
+/// targets call this.
 pub fn validate_files(files: &[String]) -> anyhow::Result<()> {
-    let loaded = manifest::load(files, &manifest::ComposeArgs::default(), &connection::Connection::default());
+    let loaded = manifest::load(
+        files,
+        &manifest::ComposeArgs::default(),
+        &connection::Connection::default(),
+    );
     loaded.map(drop).map_err(|problems| anyhow::anyhow!("{problems}"))
 }

@@ -1,25 +1,26 @@
-//! Checks, installs and removes Dray on a machine, which is this one or one that ssh reaches. Every step can be
-//! repeated. [`setup`] has the steps that only the machine itself can take.
+//! Checks, installs and removes Dray on a machine, which is this one or one that ssh reaches. Every
+//! step can be repeated. [`setup`] has the steps that only the machine itself can take.
 
 pub(crate) mod settings;
 pub(crate) mod setup;
 mod shell;
 
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dray_model::installed::{
+    AGENT_CERTIFICATE_DIR, AGENT_CONFIG, AGENT_DATA_DIR, AGENT_RUN_DIR, CLUSTER_KEY,
+    SCHEDULER_CONFIG, SCHEDULER_DATA_DIR,
+};
+use serde::Serialize;
 pub(crate) use shell::SshFlags;
+use shell::{Shell, quote};
+use toml::Table;
 
 use crate::connection::variable;
 use crate::output::Printer;
 use crate::output::progress::step;
-use anyhow::{Context as _, Result, bail, ensure};
-use dray_model::installed::{
-    AGENT_CERTIFICATE_DIR, AGENT_CONFIG, AGENT_DATA_DIR, AGENT_RUN_DIR, CLUSTER_KEY, SCHEDULER_CONFIG,
-    SCHEDULER_DATA_DIR,
-};
-use serde::Serialize;
-use shell::{Shell, quote};
-use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
-use toml::Table;
 
 /// The Debian packages, each before those that it depends on.
 const PACKAGES: [&str; 3] = ["dray", "dray-criu", "clusterctl"];
@@ -98,10 +99,12 @@ impl Machine {
             "dpkg --print-architecture 2>/dev/null || true".into(),
         ];
         // The first separator skips what a login script prints.
-        let script: String = questions.iter().map(|question| format!("printf '\\0'; {question}\n")).collect();
+        let script: String =
+            questions.iter().map(|question| format!("printf '\\0'; {question}\n")).collect();
         let output = shell.run(&script, b"").await?;
         let answers: Vec<&str> = output.split('\0').skip(1).map(str::trim).collect();
-        let [cluster, node, scheduler, connection, addresses, systemd, installed, architecture] = answers[..]
+        let [cluster, node, scheduler, connection, addresses, systemd, installed, architecture] =
+            answers[..]
         else {
             bail!("unexpected output from {shell}");
         };
@@ -109,7 +112,8 @@ impl Machine {
             let table = (!text.is_empty()).then(|| text.parse::<Table>()).transpose();
             table.with_context(|| format!("failed to parse {path} on {shell}"))
         };
-        let ssh_address = connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
+        let ssh_address =
+            connection.split(' ').nth(2).and_then(|address| address.parse::<Ipv4Addr>().ok());
         Ok(Machine {
             cluster: (!cluster.is_empty()).then(|| cluster.into()),
             node: parse(node, AGENT_CONFIG)?,
@@ -157,8 +161,8 @@ impl Machine {
             _ => return Ok(()),
         };
         bail!(
-            "{self} already belongs to {other}; remove it from there with `clusterctl node remove`, or run `clusterctl \
-             leave` on it"
+            "{self} already belongs to {other}; remove it from there with `clusterctl node \
+             remove`, or run `clusterctl leave` on it"
         )
     }
 
@@ -166,10 +170,12 @@ impl Machine {
     pub(crate) async fn prepare(&self, flags: &InstallFlags, out: &mut Printer) -> Result<()> {
         ensure!(self.has_systemd, "{self} doesn't run systemd, which Dray needs");
         if !self.is_installed {
-            let dir = flags.packages.clone().or_else(|| variable("DRAY_PACKAGES").map(PathBuf::from));
+            let dir =
+                flags.packages.clone().or_else(|| variable("DRAY_PACKAGES").map(PathBuf::from));
             let dir = dir.with_context(|| {
                 format!(
-                    "Dray isn't installed on {self}; add --packages DIR, with the .deb files of `make dist`"
+                    "Dray isn't installed on {self}; add --packages DIR, with the .deb files of \
+                     `make dist`"
                 )
             })?;
             step(out, format!("installing the packages on {self}"), self.install(&dir)).await?;
@@ -188,11 +194,15 @@ impl Machine {
     }
 
     async fn install(&self, dir: &Path) -> Result<()> {
-        ensure!(!self.architecture.is_empty(), "{self} has no dpkg; install the tarball (docs/install.md)");
+        ensure!(
+            !self.architecture.is_empty(),
+            "{self} has no dpkg; install the tarball (docs/install.md)"
+        );
         let mut files = Vec::new();
         for package in PACKAGES {
             let path = find_package(dir, package, &self.architecture)?;
-            let bytes = std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+            let bytes = std::fs::read(&path)
+                .with_context(|| format!("failed to read {}", path.display()))?;
             files.push((format!("{package}.deb"), bytes));
         }
         let script = "export DEBIAN_FRONTEND=noninteractive
@@ -211,13 +221,17 @@ impl Machine {
 
     pub(crate) async fn doctor(&self) -> Result<Vec<Finding>> {
         let run_dir = quote(path_in(&self.node, "run_dir", AGENT_RUN_DIR))?;
-        let output = self.shell.run_with_files(&format!("bash doctor.sh {run_dir}"), DOCTOR_FILES).await?;
-        let finding =
-            |(topic, message): (&str, &str)| Finding { topic: topic.into(), message: message.trim().into() };
+        let output =
+            self.shell.run_with_files(&format!("bash doctor.sh {run_dir}"), DOCTOR_FILES).await?;
+        let finding = |(topic, message): (&str, &str)| Finding {
+            topic: topic.into(),
+            message: message.trim().into(),
+        };
         Ok(output.lines().filter_map(|line| line.split_once(':')).map(finding).collect())
     }
 
-    /// Runs `clusterctl` as the machine's root user, and returns its output. Secrets belong in `input`.
+    /// Runs `clusterctl` as the machine's root user, and returns its output. Secrets belong in
+    /// `input`.
     pub(crate) async fn clusterctl(&self, arguments: &[String], input: &str) -> Result<String> {
         let arguments = arguments.iter().map(|one| quote(one)).collect::<Result<Vec<_>>>()?;
         self.shell.run(&format!("clusterctl {}", arguments.join(" ")), input.as_bytes()).await
@@ -274,9 +288,13 @@ fn path_in<'a>(config: &'a Option<Table>, key: &str, default: &'a str) -> &'a st
 fn find_package(dir: &Path, package: &str, architecture: &str) -> Result<PathBuf> {
     let prefix = format!("{package}_");
     let suffix = format!("_{architecture}.deb");
-    let entries = std::fs::read_dir(dir).with_context(|| format!("failed to list {}", dir.display()))?;
+    let entries =
+        std::fs::read_dir(dir).with_context(|| format!("failed to list {}", dir.display()))?;
     let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    match &names.filter(|name| name.starts_with(&prefix) && name.ends_with(&suffix)).collect::<Vec<_>>()[..] {
+    match &names
+        .filter(|name| name.starts_with(&prefix) && name.ends_with(&suffix))
+        .collect::<Vec<_>>()[..]
+    {
         [only] => Ok(dir.join(only)),
         all => bail!("{} must have one {prefix}*{suffix}, but has {}", dir.display(), all.len()),
     }

@@ -1,24 +1,26 @@
-//! Reads manifests from files, directories or standard input. [`dray_api::manifest`] parses and validates them.
+//! Reads manifests from files, directories or standard input. [`dray_api::manifest`] parses and
+//! validates them.
 //!
-//! All manifests are validated before anything is sent to the cluster. All problems are reported together, each
-//! with its file, line, column and field.
+//! All manifests are validated before anything is sent to the cluster. All problems are reported
+//! together, each with its file, line, column and field.
 
 mod compose;
 mod file;
 mod problem;
 mod source;
 
-pub(crate) use compose::ComposeArgs;
-pub(crate) use problem::{ManifestProblem, ManifestProblems};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use crate::connection::Connection;
+pub(crate) use compose::ComposeArgs;
 use dray_api::manifest::{Definition, Document, identify, parse, qualify};
 use dray_api::tree::Problem;
 use dray_model::secret::{SecretId, SecretKind};
 use dray_proto::v1::Workload;
 use file::ManifestFile;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+pub(crate) use problem::{ManifestProblem, ManifestProblems};
+
+use crate::connection::Connection;
 
 /// A valid manifest, and the file that it was read from.
 pub(crate) struct Manifest {
@@ -29,15 +31,18 @@ pub(crate) struct Manifest {
 /// All manifests passed to one `clusterctl` command with `-f`.
 #[derive(Default)]
 pub(crate) struct Manifests {
-    /// The secrets, configs and other objects, followed by the workloads. Both are in the order in which they were read.
+    /// The secrets, configs and other objects, followed by the workloads. Both are in the order in
+    /// which they were read.
     pub(crate) all: Vec<Manifest>,
     /// The Docker Compose project that manifests were generated from, if any.
     pub(crate) project: Option<dray_compose::Project>,
-    /// The project's Namespace. It isn't in `all`, so that it never replaces or deletes an existing one.
+    /// The project's Namespace. It isn't in `all`, so that it never replaces or deletes an existing
+    /// one.
     project_namespace: Option<Manifest>,
 }
 
-/// Reads and validates all manifests and Compose files passed with `-f`, and gives the objects their full names.
+/// Reads and validates all manifests and Compose files passed with `-f`, and gives the objects
+/// their full names.
 pub(crate) fn load(
     files: &[String],
     compose: &ComposeArgs,
@@ -55,7 +60,8 @@ pub(crate) fn load(
     problems.extend(duplicates(&manifests.all));
     if manifests.all.is_empty() && problems.is_empty() {
         let names: Vec<&str> = files.iter().map(|name| source::display_name(name)).collect();
-        problems.push(ManifestProblem::in_file(&names.join(", "), "no manifests found; nothing to do"));
+        problems
+            .push(ManifestProblem::in_file(&names.join(", "), "no manifests found; nothing to do"));
     }
     manifests.all.sort_by_key(|manifest| manifest.workload().is_some());
     if problems.is_empty() { Ok(manifests) } else { Err(ManifestProblems(problems)) }
@@ -72,14 +78,20 @@ impl Manifest {
     }
 
     pub(crate) fn workload(&self) -> Option<&Workload> {
-        if let Definition::Workload(workload) = &self.document.definition { Some(workload) } else { None }
+        if let Definition::Workload(workload) = &self.document.definition {
+            Some(workload)
+        } else {
+            None
+        }
     }
 
-    /// Gives the object its full name. Its own namespace overrides the context's, but must agree with `-n`.
+    /// Gives the object its full name. Its own namespace overrides the context's, but must agree
+    /// with `-n`.
     fn qualify(&mut self, connection: &Connection) -> Vec<ManifestProblem> {
         let metadata = identify(&self.document.definition).1;
         let has_own = !metadata.namespace.is_empty() || metadata.name.contains('.');
-        let namespace = if has_own { connection.namespace.as_deref() } else { Some(connection.namespace()) };
+        let namespace =
+            if has_own { connection.namespace.as_deref() } else { Some(connection.namespace()) };
         let violations =
             qualify(&mut self.document.definition, namespace).err().map(|error| error.violations);
         violations
@@ -89,7 +101,8 @@ impl Manifest {
             .collect()
     }
 
-    /// Builds an error that points at `field`, or at its nearest parent if the manifest omits the field.
+    /// Builds an error that points at `field`, or at its nearest parent if the manifest omits the
+    /// field.
     pub(crate) fn problem(&self, field: &str, problem: &str) -> ManifestProblem {
         ManifestProblem::at(&self.source, self.document.position_of(field), field, problem)
     }
@@ -121,7 +134,9 @@ impl Manifests {
 
     /// Adds the valid documents of a file, and returns the errors of the others.
     fn add(&mut self, source: &Arc<ManifestFile>) -> Vec<ManifestProblem> {
-        let locate = |Problem { position, field, text }| ManifestProblem::at(source, position, &field, &text);
+        let locate = |Problem { position, field, text }| {
+            ManifestProblem::at(source, position, &field, &text)
+        };
         let mut problems = Vec::new();
         for parsed in parse(&source.text) {
             match parsed {
@@ -141,7 +156,8 @@ fn duplicates(manifests: &[Manifest]) -> Vec<ManifestProblem> {
         let first: &Manifest = seen.entry((manifest.kind(), manifest.name())).or_insert(manifest);
         if !std::ptr::eq(first, manifest) {
             let line = first.document.position_of("metadata.name").line;
-            let problem = format!("{:?} is already defined at {}:{line}", manifest.name(), first.source.name);
+            let problem =
+                format!("{:?} is already defined at {}:{line}", manifest.name(), first.source.name);
             problems.push(manifest.problem("metadata.name", &problem));
         }
     }

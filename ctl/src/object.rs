@@ -1,11 +1,11 @@
 //! The API object kinds, one per file.
 //!
-//! To add a kind, implement [`ApiObject`] for its API message in a new file, and add the message to `kinds!`
-//! below. All generic commands (`get`, `describe`, `delete`, the debug bundle) are driven by that
-//! implementation. `-o json` needs no code: it prints the message.
+//! To add a kind, implement [`ApiObject`] for its API message in a new file, and add the message to
+//! `kinds!` below. All generic commands (`get`, `describe`, `delete`, the debug bundle) are driven
+//! by that implementation. `-o json` needs no code: it prints the message.
 
-/// Builds [`KindInfo::delete`] from a client's method and its request. `$option` names a further field of
-/// [`Deletion`] that the request has.
+/// Builds [`KindInfo::delete`] from a client's method and its request. `$option` names a further
+/// field of [`Deletion`] that the request has.
 macro_rules! deletion {
     ($client:ident::$method:ident($request:ident $(, $option:ident)?)) => {
         Some(|channel, super::Deletion { name, request_id, validate_only, $($option,)? .. }| {
@@ -33,22 +33,23 @@ mod user;
 mod volume;
 mod workload;
 
-pub(crate) use checkpoint::checkpoint_stats;
-pub(crate) use node::cpu;
-pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
-pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
-pub(crate) use user::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
-pub(crate) use workload::{is_job, runs, status as workload_status};
+use std::ops::{Deref, DerefMut};
+use std::pin::Pin;
 
-use crate::output::Scope;
+pub(crate) use checkpoint::checkpoint_stats;
 use dray_api::json::Json;
 use dray_client::{CallError, Channel, Client, Selection, Watch, WatchEvent};
 use dray_model::namespace::{DEFAULT, qualify};
 use dray_proto::v1 as wire;
+pub(crate) use node::cpu;
 use serde::{Serialize, Serializer};
-use std::ops::{Deref, DerefMut};
-use std::pin::Pin;
+pub(crate) use target::{ObjectSelection, bare_name, bare_names, known_kinds};
+pub(crate) use task::{is_running, status as task_status, status_message, tasks_of};
 use tonic::{Response, Status};
+pub(crate) use user::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
+pub(crate) use workload::{is_job, runs, status as workload_status};
+
+use crate::output::Scope;
 
 /// The result of a gRPC call to a scheduler.
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -56,8 +57,8 @@ type RpcResult<T> = Result<Response<T>, Status>;
 /// A pointer to an RPC that only some API object kinds support, such as delete.
 type Call<Q, A> = fn(Channel, Q) -> Pin<Box<dyn Future<Output = RpcResult<A>>>>;
 
-/// Static metadata about an API object kind (such as workload or node), used by `get`, `describe` and
-/// `delete`.
+/// Static metadata about an API object kind (such as workload or node), used by `get`, `describe`
+/// and `delete`.
 pub(crate) struct KindInfo {
     /// The object kind's names on the command line: singular, plural and short.
     pub(crate) names: [&'static str; 3],
@@ -67,8 +68,8 @@ pub(crate) struct KindInfo {
     pub(crate) wide_columns: &'static [&'static str],
     /// The kinds of related objects that `describe` lists below an object of this kind, in order.
     pub(crate) related: &'static [ObjectKind],
-    /// Maximum number of objects of this kind that `describe` lists below another object. The most recent are
-    /// shown.
+    /// Maximum number of objects of this kind that `describe` lists below another object. The most
+    /// recent are shown.
     pub(crate) max_listed: usize,
     /// Deletes an object and returns its name. `None` if users can't delete objects of this kind.
     pub(crate) delete: Option<Call<Deletion, String>>,
@@ -81,7 +82,8 @@ pub(crate) enum Namespacing {
     None,
     /// They are in a namespace, which is part of their full name.
     InName,
-    /// They are numbered across the cluster, but listed in the namespace of their subject, like migrations.
+    /// They are numbered across the cluster, but listed in the namespace of their subject, like
+    /// migrations.
     OfSubject,
 }
 
@@ -99,8 +101,8 @@ pub(crate) struct Deletion {
     pub(crate) validate_only: bool,
 }
 
-/// An API object's table row: the default cells and the additional `-o wide` cells. An empty cell is shown as
-/// `-`.
+/// An API object's table row: the default cells and the additional `-o wide` cells. An empty cell
+/// is shown as `-`.
 pub(crate) type Cells = (Vec<String>, Vec<String>);
 
 /// How relevant an API object is for troubleshooting, most relevant first.
@@ -133,8 +135,8 @@ pub(crate) trait ApiObject {
     /// The API object's row in the table that `clusterctl get` prints.
     fn cells(&self, now_ms: u64) -> Cells;
 
-    /// Describes what is wrong with the API object, if anything. The `clusterctl get` table gains an extra
-    /// column if any object has such a message.
+    /// Describes what is wrong with the API object, if anything. The `clusterctl get` table gains
+    /// an extra column if any object has such a message.
     fn remark(&self, _now_ms: u64) -> String {
         String::new()
     }
@@ -142,8 +144,8 @@ pub(crate) trait ApiObject {
     /// Renders the object for `clusterctl describe`.
     fn describe(&self, now_ms: u64) -> anyhow::Result<String>;
 
-    /// Whether this API object belongs to the one with the given kind and name, as a task belongs to its
-    /// workload.
+    /// Whether this API object belongs to the one with the given kind and name, as a task belongs
+    /// to its workload.
     fn is_part_of(&self, _: ObjectKind, _: &str) -> bool {
         false
     }
@@ -153,19 +155,20 @@ pub(crate) trait ApiObject {
         DebugPriority::Settled
     }
 
-    /// Returns the workload spec embedded in the API object. A debug bundle must redact its environment
-    /// variable values.
+    /// Returns the workload spec embedded in the API object. A debug bundle must redact its
+    /// environment variable values.
     fn spec(&self) -> Option<&wire::WorkloadSpec> {
         None
     }
 
-    /// Returns the workload spec embedded in the API object, for redacting its environment variable values.
+    /// Returns the workload spec embedded in the API object, for redacting its environment variable
+    /// values.
     fn spec_mut(&mut self) -> Option<&mut wire::WorkloadSpec> {
         None
     }
 
-    /// Returns the API object's strings outside the workload spec that may also contain environment variable
-    /// values and need redaction.
+    /// Returns the API object's strings outside the workload spec that may also contain environment
+    /// variable values and need redaction.
     fn texts_mut(&mut self) -> Vec<&mut String> {
         Vec::new()
     }
@@ -299,8 +302,8 @@ pub(crate) async fn list(
     select(client, kind, &Selection::labels(selector)).await
 }
 
-/// Lists the API objects that match a label selector from one scheduler's possibly stale copy of the cluster
-/// state. Works without a Raft leader.
+/// Lists the API objects that match a label selector from one scheduler's possibly stale copy of
+/// the cluster state. Works without a Raft leader.
 pub(crate) async fn last_known(
     client: &Client,
     kind: ObjectKind,
@@ -317,7 +320,11 @@ impl Object {
 
     /// The object's name as a table of `scope` shows it.
     pub(crate) fn name_in(&self, scope: Scope<'_>) -> String {
-        if self.kind().namespacing() == Namespacing::InName { scope.spell(&self.name()) } else { self.name() }
+        if self.kind().namespacing() == Namespacing::InName {
+            scope.spell(&self.name())
+        } else {
+            self.name()
+        }
     }
 
     /// The namespace of an object of a namespaced kind. Empty for an event about the whole cluster.
@@ -339,7 +346,11 @@ impl Serialize for Object {
 impl ObjectKind {
     /// Returns the full name of an object of this kind, given its name relative to `namespace`.
     pub(crate) fn qualify(self, name: &str, namespace: &str) -> String {
-        if self.namespacing() == Namespacing::InName { qualify(name, namespace) } else { name.to_owned() }
+        if self.namespacing() == Namespacing::InName {
+            qualify(name, namespace)
+        } else {
+            name.to_owned()
+        }
     }
 
     /// Selects the objects of this kind in `scope` that match a label selector.

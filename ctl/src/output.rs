@@ -1,7 +1,7 @@
 //! All output of `clusterctl`.
 //!
-//! Results go to stdout; notes, warnings and errors go to stderr. Colors are used only on a terminal, and are
-//! disabled by `NO_COLOR`.
+//! Results go to stdout; notes, warnings and errors go to stderr. Colors are used only on a
+//! terminal, and are disabled by `NO_COLOR`.
 
 pub(crate) mod describe;
 pub(crate) mod enum_name;
@@ -16,16 +16,17 @@ pub(crate) mod table;
 pub(crate) mod tests;
 pub(crate) mod text;
 
-pub(crate) use format::{Encoding, Format};
-pub(crate) use scope::Scope;
-
-use crate::error::UsageError;
-use dray_api::json::Json;
-use dray_proto::v1::Stream;
-use serde::Serialize;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
+
+use dray_api::json::Json;
+use dray_proto::v1::Stream;
+pub(crate) use format::{Encoding, Format};
+pub(crate) use scope::Scope;
+use serde::Serialize;
+
+use crate::error::UsageError;
 
 /// Writes to the stdout and stderr of `clusterctl`, with colors if they are terminals.
 pub(crate) struct Printer {
@@ -79,8 +80,8 @@ impl Printer {
         }
     }
 
-    /// Returns the latest progress message that says what `clusterctl` is waiting for, or an empty string if
-    /// it hasn't waited.
+    /// Returns the latest progress message that says what `clusterctl` is waiting for, or an empty
+    /// string if it hasn't waited.
     pub(crate) fn awaited(&self) -> &str {
         &self.awaited
     }
@@ -116,8 +117,8 @@ impl Printer {
         self.err.flush()
     }
 
-    /// Writes container log data to the matching stream. Control characters are escaped on a terminal; files
-    /// and pipes get the raw bytes.
+    /// Writes container log data to the matching stream. Control characters are escaped on a
+    /// terminal; files and pipes get the raw bytes.
     pub(crate) fn log(&mut self, stream: Stream, bytes: &[u8]) -> io::Result<()> {
         let escaped = is_terminal(stream).then(|| escape::log_text(bytes));
         let bytes = escaped.as_ref().map_or(bytes, String::as_bytes);
@@ -131,7 +132,8 @@ impl Printer {
 
     /// Returns a check mark or a cross, colored for stderr.
     pub(crate) fn mark(&self, succeeded: bool) -> String {
-        let (tint, mark) = if succeeded { (TextStyle::Green, "✓") } else { (TextStyle::Red, "✗") };
+        let (tint, mark) =
+            if succeeded { (TextStyle::Green, "✓") } else { (TextStyle::Red, "✗") };
         if self.err_color { tint.paint(mark) } else { mark.to_owned() }
     }
 
@@ -142,19 +144,24 @@ impl Printer {
 
     /// Prints a warning to stderr.
     pub(crate) fn warning(&mut self, text: impl Display) {
-        let label = if self.err_color { TextStyle::Yellow.paint("warning:") } else { "warning:".into() };
+        let label =
+            if self.err_color { TextStyle::Yellow.paint("warning:") } else { "warning:".into() };
         self.labelled(&label, &text.to_string());
     }
 
-    /// Prints a labeled message to stderr, escaping control characters because the text may come from a
-    /// container image or another process.
+    /// Prints a labeled message to stderr, escaping control characters because the text may come
+    /// from a container image or another process.
     fn labelled(&mut self, label: &str, text: &str) {
         let text = escape::printable(text, "\n\t");
         self.note(format_args!("{label} {text}"));
     }
 
     /// Prints a value in a machine-readable format: JSON, YAML or a JSONPath template.
-    pub(crate) fn data(&mut self, encoding: Encoding, value: &impl Serialize) -> anyhow::Result<()> {
+    pub(crate) fn data(
+        &mut self,
+        encoding: Encoding,
+        value: &impl Serialize,
+    ) -> anyhow::Result<()> {
         match encoding {
             Encoding::Json => self.json(value),
             Encoding::Yaml => self.yaml(value),
@@ -179,8 +186,8 @@ impl Printer {
         Ok(self.bytes(yaml(value)?.as_bytes())?)
     }
 
-    /// Prints an error and returns the exit code: 2 for a usage error, otherwise 1. A broken pipe counts as
-    /// success.
+    /// Prints an error and returns the exit code: 2 for a usage error, otherwise 1. A broken pipe
+    /// counts as success.
     pub(crate) fn failure(&mut self, error: &anyhow::Error) -> ExitCode {
         if is_broken_pipe(error) {
             return ExitCode::SUCCESS;

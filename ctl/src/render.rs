@@ -6,19 +6,20 @@ pub(crate) mod status;
 mod tests;
 pub(crate) mod view;
 
+use dray_model::namespace::absolute;
+
 use crate::object::{Namespacing, Object, ObjectKind};
 use crate::output::describe::section;
 use crate::output::enum_name::title;
 use crate::output::table::plain;
 use crate::output::{Format, PrintOptions, Printer, Scope};
-use dray_model::namespace::absolute;
 
 /// The columns, besides NAME, whose cells are full names or `KIND/NAME`, separated by commas.
 const NAME_COLUMNS: [&str; 4] = ["WORKLOAD", "TASK", "USED BY", "BASE"];
 
 impl Printer {
-    /// Prints API objects in the given format. If `single` is set, JSON and YAML print a lone object without
-    /// the `kind: List` wrapper.
+    /// Prints API objects in the given format. If `single` is set, JSON and YAML print a lone
+    /// object without the `kind: List` wrapper.
     pub(crate) fn objects(
         &mut self,
         objects: &[Object],
@@ -31,7 +32,8 @@ impl Printer {
                 self.data(encoding, &encoding.adapt(object.json()))?
             }
             (Format::Data(encoding), _) => {
-                let list: view::List = objects.iter().map(|object| encoding.adapt(object.json())).collect();
+                let list: view::List =
+                    objects.iter().map(|object| encoding.adapt(object.json())).collect();
                 self.data(encoding, &list)?;
             }
             (Format::Name, _) => {
@@ -44,7 +46,8 @@ impl Printer {
     }
 }
 
-/// Returns an object's `KIND/NAME` for `-o name`. After `-A`, it must be valid whichever namespace is current.
+/// Returns an object's `KIND/NAME` for `-o name`. After `-A`, it must be valid whichever namespace
+/// is current.
 pub(crate) fn reference(object: &Object, scope: Scope<'_>) -> String {
     let name = match scope {
         _ if object.kind().namespacing() != Namespacing::InName => object.name(),
@@ -104,7 +107,8 @@ pub(crate) fn row(object: &Object, style: PrintOptions<'_>) -> Vec<String> {
     cells
 }
 
-/// Renders `clusterctl describe` output: an API object, followed by one table per kind of related object.
+/// Renders `clusterctl describe` output: an API object, followed by one table per kind of related
+/// object.
 pub(crate) fn describe(
     object: &Object,
     parts: &[(ObjectKind, Vec<Object>)],
@@ -112,7 +116,8 @@ pub(crate) fn describe(
 ) -> anyhow::Result<String> {
     let mut text = object.describe(now_ms)?;
     for (kind, objects) in parts.iter().filter(|(_, objects)| !objects.is_empty()) {
-        let style = PrintOptions { format: Format::Table, headers: true, now_ms, scope: Scope::FULL_NAMES };
+        let style =
+            PrintOptions { format: Format::Table, headers: true, now_ms, scope: Scope::FULL_NAMES };
         text.push_str(&section(&title(kind.plural()), &table(objects, style)));
     }
     Ok(text)

@@ -1,7 +1,8 @@
 //! Terminal handling: window size, hidden input, and the raw mode that `exec -it` needs.
 
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use std::io::{self, Read};
+
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 
 /// A guard that keeps the terminal in raw mode, and restores the previous mode on drop.
 pub(crate) struct RawMode {
@@ -26,8 +27,8 @@ impl Drop for RawMode {
     }
 }
 
-/// Reads a line from the terminal without echo. Raw mode delivers Ctrl-C as input, so the terminal is
-/// restored even on interrupt.
+/// Reads a line from the terminal without echo. Raw mode delivers Ctrl-C as input, so the terminal
+/// is restored even on interrupt.
 pub(crate) fn read_hidden() -> io::Result<String> {
     const CTRL_C: u8 = 3;
     const CTRL_D: u8 = 4;
@@ -39,7 +40,9 @@ pub(crate) fn read_hidden() -> io::Result<String> {
             b'\r' | b'\n' => return String::from_utf8(line).map_err(io::Error::other),
             CTRL_C | CTRL_D => break,
             // Erase all bytes of a multi-byte UTF-8 character.
-            key if ERASE.contains(&key) => while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {},
+            key if ERASE.contains(&key) => {
+                while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {}
+            }
             key => line.push(key),
         }
     }

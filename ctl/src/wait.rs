@@ -4,14 +4,15 @@ mod ingress;
 mod restore;
 mod workload;
 
+use std::collections::BTreeMap;
+
+use anyhow::Context;
+use dray_client::{CallError, Client, Kind, Selection, Watch, WatchEvent};
 pub(crate) use ingress::wait_for_hosts;
 pub(crate) use restore::wait_until_restored;
 pub(crate) use workload::{WaitGoal, wait_until_ready, wait_until_started};
 
 use crate::output::Printer;
-use anyhow::Context;
-use dray_client::{CallError, Client, Kind, Selection, Watch, WatchEvent};
-use std::collections::BTreeMap;
 
 /// The flags of every command that waits for its result.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
@@ -44,12 +45,14 @@ impl<'a, T: Kind> WatchCache<'a, T> {
     /// Starts the watch, and returns once all existing objects have arrived.
     pub(crate) async fn open(client: &'a Client, selection: Selection) -> Result<Self, CallError> {
         let watch = client.watch(selection).await?;
-        let mut cache = WatchCache { watch, objects: BTreeMap::new(), incoming: Some(BTreeMap::new()) };
+        let mut cache =
+            WatchCache { watch, objects: BTreeMap::new(), incoming: Some(BTreeMap::new()) };
         cache.changed().await?;
         Ok(cache)
     }
 
-    /// Waits for the next change. Cancel-safe. While the watch restarts, the previous objects remain visible.
+    /// Waits for the next change. Cancel-safe. While the watch restarts, the previous objects
+    /// remain visible.
     pub(crate) async fn changed(&mut self) -> Result<(), CallError> {
         loop {
             match (self.watch.next().await?, &mut self.incoming) {
@@ -60,7 +63,10 @@ impl<'a, T: Kind> WatchCache<'a, T> {
                     }
                 }
                 (WatchEvent::Updated(object), incoming) => {
-                    incoming.as_mut().unwrap_or(&mut self.objects).insert(object.name().to_owned(), object);
+                    incoming
+                        .as_mut()
+                        .unwrap_or(&mut self.objects)
+                        .insert(object.name().to_owned(), object);
                 }
                 (WatchEvent::Removed(object), incoming) => {
                     incoming.as_mut().unwrap_or(&mut self.objects).remove(object.name());
@@ -73,8 +79,8 @@ impl<'a, T: Kind> WatchCache<'a, T> {
     }
 }
 
-/// Runs `wait`, limited by `--timeout`. The timeout error includes `what` (such as "waiting for the tasks")
-/// and the last progress message.
+/// Runs `wait`, limited by `--timeout`. The timeout error includes `what` (such as "waiting for the
+/// tasks") and the last progress message.
 pub(crate) async fn with_timeout<T>(
     client: &Client,
     what: &str,

@@ -7,14 +7,15 @@ mod fake;
 mod namespaces;
 mod waiting;
 
+use std::io::{BufRead, Read, Write};
+use std::process::Stdio;
+
 use dray_api::Object;
 use dray_proto::status::Reason;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1 as wire;
 use fake::{Recorder, Schedulers, Script, Watched};
 use rustix::termios::{self, tcgetattr, tcsetwinsize};
-use std::io::{BufRead, Read, Write};
-use std::process::Stdio;
 use tonic::Status;
 
 const MANIFEST: &str = "\
@@ -54,20 +55,28 @@ fn workload_with(name: &str, is_ready: bool, failed: bool, message: &str) -> wir
         message: message.into(),
         ..Default::default()
     };
-    let status = wire::WorkloadStatus { revision: 1, conditions: vec![ready], ..Default::default() };
+    let status =
+        wire::WorkloadStatus { revision: 1, conditions: vec![ready], ..Default::default() };
     wire::Workload { status: Some(status), ..wire::Workload::named(name) }
 }
 
 /// Reports that every workload of the request was created.
 fn applied(request: wire::ApplyRequest) -> wire::ApplyResponse {
     let created = |document: wire::Document| {
-        let Some(wire::document::Object::Workload(asked)) = document.object else { panic!("not a workload") };
-        let workload = wire::Workload { status: workload_with("", false, false, "").status, ..asked };
+        let Some(wire::document::Object::Workload(asked)) = document.object else {
+            panic!("not a workload")
+        };
+        let workload =
+            wire::Workload { status: workload_with("", false, false, "").status, ..asked };
         let change = wire::Change::Created.into();
-        let response = wire::ApplyWorkloadResponse { workload: Some(workload), change, ..Default::default() };
+        let response =
+            wire::ApplyWorkloadResponse { workload: Some(workload), change, ..Default::default() };
         wire::ApplyResult { result: Some(wire::apply_result::Result::Workload(response)) }
     };
-    wire::ApplyResponse { pull: None, results: request.documents.into_iter().map(created).collect() }
+    wire::ApplyResponse {
+        pull: None,
+        results: request.documents.into_iter().map(created).collect(),
+    }
 }
 
 #[test]
@@ -128,7 +137,8 @@ fn apply_changes_nothing_if_one_document_is_rejected() {
     let file = manifest(&schedulers, &["a", "b", "c"]);
     let (code, out, err) = schedulers.run(&format!("apply --no-wait -f {file}"));
     assert_eq!((code, out.as_str()), (1, ""));
-    let first = format!("error: {file}:19:22: spec.template.containers[0].image: there is no such image\n");
+    let first =
+        format!("error: {file}:19:22: spec.template.containers[0].image: there is no such image\n");
     assert!(err.starts_with(&first), "{err}");
     assert_eq!(seen.all(), [3], "all documents must be in one atomic request");
 }
@@ -200,7 +210,10 @@ fn piped_progress_has_no_duplicate_lines() {
         watch: Box::new(move |_| [(Converged, 1), (Converged, 2), (Cleaned, 2)].map(at).into()),
         ..Default::default()
     };
-    assert_eq!(Schedulers::new().with(script).run("migrate redis-0 --wait").2, "redis-0: converged\n");
+    assert_eq!(
+        Schedulers::new().with(script).run("migrate redis-0 --wait").2,
+        "redis-0: converged\n"
+    );
 }
 
 #[test]
@@ -242,11 +255,15 @@ fn migrate_group_sends_one_request_and_waits() {
         }),
         ..Default::default()
     });
-    let line = "migrate web-0 task/db-0 --group --to node-2 --wait --downtime-budget 50ms --on-timeout force";
+    let line = "migrate web-0 task/db-0 --group --to node-2 --wait --downtime-budget 50ms \
+                --on-timeout force";
     let (code, out, err) = schedulers.run(line);
     assert_eq!(code, 0, "{err}");
     assert!(out.contains("migration/m-1: db-0 from node-1 to node-2 in g-1"), "{out}");
-    assert!(out.contains("db-0 migrated to node-2") && out.contains("web-0 migrated to node-2"), "{out}");
+    assert!(
+        out.contains("db-0 migrated to node-2") && out.contains("web-0 migrated to node-2"),
+        "{out}"
+    );
     let (tasks, target, policy) = recorded.all().remove(0);
     assert_eq!((tasks, target.as_str()), (vec!["web-0".to_owned(), "db-0".to_owned()], "node-2"));
     assert_eq!((policy.downtime_budget.ms(), policy.on_timeout()), (50, wire::OnTimeout::Force));
@@ -269,11 +286,13 @@ fn migrate_reports_rejected_task_and_starts_the_rest() {
         }),
         ..Default::default()
     };
-    let (code, out, err) = Schedulers::new().with(script(asked.clone())).run("migrate --no-wait a-0 b-0 c-0");
+    let (code, out, err) =
+        Schedulers::new().with(script(asked.clone())).run("migrate --no-wait a-0 b-0 c-0");
     assert_eq!(asked.all(), ["a-0", "b-0", "c-0"]);
     assert_eq!(code, 1);
     assert!(
-        out.contains("migration/m-a-0 started: a-0") && out.contains("migration/m-c-0 started: c-0"),
+        out.contains("migration/m-a-0 started: a-0")
+            && out.contains("migration/m-c-0 started: c-0"),
         "{out}"
     );
     assert!(err.contains("warning: cannot migrate b-0: b-0 does not run"), "{err}");
@@ -300,7 +319,10 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
             task: "redis-0".into(),
             source: "node-1".into(),
             target: "node-2".into(),
-            params: Some(wire::MigrationParams { downtime_budget: from_ms(100), ..Default::default() }),
+            params: Some(wire::MigrationParams {
+                downtime_budget: from_ms(100),
+                ..Default::default()
+            }),
             findings: if blocked { vec![finding] } else { Vec::new() },
             estimate: Some(wire::MigrationEstimate {
                 processes: 3,
@@ -310,14 +332,17 @@ fn migrate_dry_run_reports_blockers_and_estimate() {
             }),
         }
     };
-    let script =
-        |blocked| Script { preflight: Box::new(move |_| Ok(response(blocked))), ..Default::default() };
+    let script = |blocked| Script {
+        preflight: Box::new(move |_| Ok(response(blocked))),
+        ..Default::default()
+    };
     let (code, out, _) = Schedulers::new().with(script(false)).run("migrate redis-0 --dry-run");
     assert_eq!(code, 0);
     assert!(out.starts_with("redis-0 can be migrated from node-1 to node-2 (dry run)\n"), "{out}");
     assert!(out.contains("3 processes with 64Mi of memory"), "{out}");
     assert!(out.contains("freeze time: about 60.0 ms, plus the last dirty pages"), "{out}");
-    let (code, out, _) = Schedulers::new().with(script(true)).run("migrate redis-0 --dry-run -o json");
+    let (code, out, _) =
+        Schedulers::new().with(script(true)).run("migrate redis-0 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!((code, json["findings"][0]["severity"].as_str()), (1, Some("blocker")));
 }
@@ -348,12 +373,14 @@ fn ctrl_c_stops_waiting_but_not_the_migration() {
     assert!(err.contains("clusterctl cancel m-1"), "{err}");
 }
 
-/// Scripts a scheduler that drains `node-1`, which has the given tasks. Running tasks are migrating if
-/// `moves` is set, and blocked otherwise.
+/// Scripts a scheduler that drains `node-1`, which has the given tasks. Running tasks are migrating
+/// if `moves` is set, and blocked otherwise.
 fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> Script {
     use Watched::{Synced, Task};
-    let running: Vec<_> = tasks.iter().filter(|(_, phase)| *phase == wire::TaskPhase::Running).collect();
-    let migrating = running.iter().filter(|_| can_migrate).map(|(id, _)| (*id).to_owned()).collect();
+    let running: Vec<_> =
+        tasks.iter().filter(|(_, phase)| *phase == wire::TaskPhase::Running).collect();
+    let migrating =
+        running.iter().filter(|_| can_migrate).map(|(id, _)| (*id).to_owned()).collect();
     let why = |id: &str| wire::BlockedTask { task: id.into(), reason: "it never moves".into() };
     let blocked = running.iter().filter(|_| !can_migrate).map(|(id, _)| why(id)).collect();
     let plan = wire::DrainNodeResponse { migrating, blocked, ..Default::default() };
@@ -373,11 +400,13 @@ fn draining(tasks: Vec<(&'static str, wire::TaskPhase)>, can_migrate: bool) -> S
 fn drain_completes_when_no_task_is_running() {
     use wire::TaskPhase::{Exited, Running, Stopped};
     let ended = vec![("once-0", Exited), ("kept-0", Stopped)];
-    let (code, out, err) = Schedulers::new().with(draining(ended.clone(), true)).run("drain node-1");
+    let (code, out, err) =
+        Schedulers::new().with(draining(ended.clone(), true)).run("drain node-1");
     assert_eq!((code, err.as_str()), (0, ""));
     assert!(out.ends_with("node/node-1 drained\n"), "{out}");
     let one_stays = ended.into_iter().chain([("fixed-0", Running)]).collect();
-    let (code, _, err) = Schedulers::new().with(draining(one_stays, false)).run("drain node-1 --wait");
+    let (code, _, err) =
+        Schedulers::new().with(draining(one_stays, false)).run("drain node-1 --wait");
     assert_eq!(code, 1);
     assert!(err.contains("warning: fixed-0 is still on node-1: it never moves\n"), "{err}");
     assert!(!err.contains("kept-0") && !err.contains("once-0"), "{err}");
@@ -402,7 +431,10 @@ fn drain_fails_if_it_misses_its_deadline() {
 fn drain_continues_after_client_stops_waiting() {
     let script = || draining(vec![("redis-0", wire::TaskPhase::Running)], true);
     let (code, out, _) = Schedulers::new().with(script()).run("drain node-1 --no-wait");
-    assert!(code == 0 && out.starts_with("node/node-1 draining\n") && !out.contains("drained"), "{out}");
+    assert!(
+        code == 0 && out.starts_with("node/node-1 draining\n") && !out.contains("drained"),
+        "{out}"
+    );
     let (code, _, err) = Schedulers::new().with(script()).run("drain node-1 --timeout 2s");
     assert_eq!(code, 1);
     assert!(
@@ -412,8 +444,12 @@ fn drain_continues_after_client_stops_waiting() {
         "{err}"
     );
     let schedulers = Schedulers::new().with(script());
-    let mut child =
-        schedulers.clusterctl("drain node-1").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = schedulers
+        .clusterctl("drain node-1")
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     // Once clusterctl prints what it is waiting for, its Ctrl-C handler is installed.
     let mut stderr = std::io::BufReader::new(child.stderr.take().unwrap());
     let mut first = String::new();
@@ -454,12 +490,16 @@ fn rebalance_prints_plan_and_projected_load() {
                     expected_freeze: from_ms(90),
                 }],
                 nodes: vec![load("node-1", 585, 488), load("node-3", 0, 97)],
-                blocked: vec![wire::BlockedTask { task: "db-0".into(), reason: "it never moves".into() }],
+                blocked: vec![wire::BlockedTask {
+                    task: "db-0".into(),
+                    reason: "it never moves".into(),
+                }],
             })
         }),
         ..Default::default()
     };
-    let (code, out, err) = Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run");
+    let (code, out, err) =
+        Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run");
     assert_eq!(
         out,
         "\
@@ -476,7 +516,8 @@ node-3   0%    10%         20%      20%
         (code, err.as_str()),
         (0, "reached the limit of --max-migrations 1; more tasks may benefit from migration\n")
     );
-    let (_, json, _) = Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run -o json");
+    let (_, json, _) =
+        Schedulers::new().with(script()).run("rebalance --max-migrations 1 --dry-run -o json");
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(
         (&json["migrations"][0]["migration"]["task"], &json["nodes"][1]["after"]["cpuPermille"]),
@@ -525,12 +566,20 @@ fn noop_migrate_succeeds_and_rejection_names_flag() {
     let schedulers = Schedulers::new().with(Script {
         tasks: Box::new(|_| {
             let phase = wire::TaskPhase::Running.into();
-            let task =
-                wire::Task { metadata: named("redis-0"), node: "node-2".into(), phase, ..Default::default() };
+            let task = wire::Task {
+                metadata: named("redis-0"),
+                node: "node-2".into(),
+                phase,
+                ..Default::default()
+            };
             Ok(wire::ListTasksResponse { items: vec![task], ..Default::default() })
         }),
         create_migration: Box::new(|_| {
-            Err(dray_proto::convert::ValidationError::field("policy.timeout", "1ms is out of range").into())
+            Err(dray_proto::convert::ValidationError::field(
+                "policy.timeout",
+                "1ms is out of range",
+            )
+            .into())
         }),
         ..Default::default()
     });
@@ -549,21 +598,33 @@ fn large_list_into_closed_pipe_succeeds() {
     let schedulers = Schedulers::new().with(Script {
         events: Box::new(move |request| {
             // Twenty pages.
-            let next_page_token =
-                if request.page_token.len() < 19 { request.page_token + "x" } else { String::new() };
-            Ok(wire::ListEventsResponse { items: vec![event.clone(); 5000], next_page_token, index: 1 })
+            let next_page_token = if request.page_token.len() < 19 {
+                request.page_token + "x"
+            } else {
+                String::new()
+            };
+            Ok(wire::ListEventsResponse {
+                items: vec![event.clone(); 5000],
+                next_page_token,
+                index: 1,
+            })
         }),
         ..Default::default()
     });
-    let mut child =
-        schedulers.clusterctl("get events").stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut child = schedulers
+        .clusterctl("get events")
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
     drop(child.stdout.take());
     let output = child.wait_with_output().unwrap();
     assert_eq!((output.status.code(), output.stderr.as_slice()), (Some(0), b"".as_slice()));
 }
 
 fn lines(texts: &str) -> Vec<wire::LogLine> {
-    let line = |text: &str| wire::LogLine { text: format!("{text}\n").into(), ..Default::default() };
+    let line =
+        |text: &str| wire::LogLine { text: format!("{text}\n").into(), ..Default::default() };
     texts.split(' ').map(line).collect()
 }
 
@@ -575,7 +636,8 @@ fn logs_follow_resumes_from_last_position() {
     let schedulers = Schedulers::new().with(Script {
         logs: Box::new(move |request| {
             let query = (request.tail_lines, request.since.ms(), request.after);
-            let response = |text, read| Ok(wire::LogsResponse { lines: lines(text), read: Some(read) });
+            let response =
+                |text, read| Ok(wire::LogsResponse { lines: lines(text), read: Some(read) });
             match query {
                 (Some(1), 60_000, None) => vec![response("two", first), Err(no_leader())],
                 (None, 0, Some(after)) if after == first => vec![response("three four", second)],
@@ -629,7 +691,9 @@ fn exec_restores_terminal_mode() {
         let io = || Stdio::from(terminal.try_clone().unwrap());
         let mut child = command.stdin(io()).stdout(io()).stderr(io()).spawn().unwrap();
         read_until(&mut master, "tty true 40x100");
-        wait_until(|| !tcgetattr(&terminal).unwrap().local_modes.contains(termios::LocalModes::ICANON));
+        wait_until(|| {
+            !tcgetattr(&terminal).unwrap().local_modes.contains(termios::LocalModes::ICANON)
+        });
         if input.is_empty() {
             let pid = rustix::process::Pid::from_child(&child);
             rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -637,7 +701,10 @@ fn exec_restores_terminal_mode() {
         master.write_all(input.as_bytes()).unwrap();
         assert_eq!(child.wait().unwrap().code(), code);
         let after = tcgetattr(&terminal).unwrap();
-        assert_eq!((after.local_modes, after.input_modes), (before.local_modes, before.input_modes));
+        assert_eq!(
+            (after.local_modes, after.input_modes),
+            (before.local_modes, before.input_modes)
+        );
     }
 }
 

@@ -1,6 +1,7 @@
 //! Holds the node's lease ([`dray_agent_core::fence`]), and saves it for the agent's next start.
 //!
-//! Times are milliseconds since boot, because that clock keeps counting while the machine is suspended.
+//! Times are milliseconds since boot, because that clock keeps counting while the machine is
+//! suspended.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};

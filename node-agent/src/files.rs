@@ -1,11 +1,12 @@
 //! File operations whose errors name the file.
 
+use std::io::ErrorKind;
+use std::path::Path;
+
 use anyhow::Result;
 use dray_linux::file::{replace_file, replace_file_durably};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::io::ErrorKind;
-use std::path::Path;
 
 pub(crate) trait PathContext<T> {
     /// Adds the context "failed to ACTION PATH" to an error.
@@ -22,7 +23,9 @@ impl<T, E: Into<anyhow::Error>> PathContext<T> for Result<T, E> {
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
     match std::fs::read(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        bytes => serde_json::from_slice(&bytes.failed_to("read", path)?).map(Some).failed_to("parse", path),
+        bytes => serde_json::from_slice(&bytes.failed_to("read", path)?)
+            .map(Some)
+            .failed_to("parse", path),
     }
 }
 

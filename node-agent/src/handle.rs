@@ -1,19 +1,22 @@
 //! The handle through which the rest of the agent talks to the node actor.
 //!
-//! The node actor (`node`) owns this node's assignment and observed state. With a [`NodeHandle`], any module
-//! can read the assignment and send events to the actor. Only the actor changes the assignment.
+//! The node actor (`node`) owns this node's assignment and observed state. With a [`NodeHandle`],
+//! any module can read the assignment and send events to the actor. Only the actor changes the
+//! assignment.
 
-use crate::machine::NodeAddressing;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_proto::internal::NodeWarning;
 use parking_lot::Mutex;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+
+use crate::machine::NodeAddressing;
 
 /// Capacity of the message queue of the node actor (the agent's main event loop).
 const MAILBOX_CAPACITY: usize = 256;
@@ -36,11 +39,11 @@ pub(crate) enum NodeMessage {
     InstanceEvent(InstanceId, InstanceEvent),
     /// One container of a multi-container task instance started or exited.
     ContainersChanged(InstanceId),
-    /// The previously unresponsive shim (container parent process) of a task instance has responded, or is
-    /// confirmed dead.
+    /// The previously unresponsive shim (container parent process) of a task instance has
+    /// responded, or is confirmed dead.
     ShimResolved(InstanceId),
-    /// A source node wants to start a migration's transfer. The reply is `None` if this node is not prepared
-    /// for the migration.
+    /// A source node wants to start a migration's transfer. The reply is `None` if this node is not
+    /// prepared for the migration.
     Receive(MigrationId, NodeName, oneshot::Sender<Option<IncomingMigration>>),
 }
 
@@ -54,8 +57,8 @@ pub(crate) struct IncomingMigration {
     pub(crate) cancel: CancellationToken,
 }
 
-/// Handle for reading the node's assignment (desired state) and sending messages to the node actor (the
-/// agent's main event loop). Cheap to clone.
+/// Handle for reading the node's assignment (desired state) and sending messages to the node actor
+/// (the agent's main event loop). Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeHandle {
     assignment: watch::Receiver<Arc<Assignment>>,
@@ -76,7 +79,8 @@ impl NodeHandle {
     pub(crate) fn new() -> (NodeHandle, NodeChannels) {
         let (assignment, assigned) = watch::channel(Arc::default());
         let (sender, messages) = mpsc::channel(MAILBOX_CAPACITY);
-        let handle = NodeHandle { assignment: assigned, messages: sender, warnings: Arc::default() };
+        let handle =
+            NodeHandle { assignment: assigned, messages: sender, warnings: Arc::default() };
         (handle, NodeChannels { assignment, messages })
     }
 
@@ -85,8 +89,8 @@ impl NodeHandle {
         self.assignment.borrow().clone()
     }
 
-    /// Returns the addresses of the schedulers. The `configured` ones count only until a leader has sent its list,
-    /// because connecting to a machine that is gone delays a failover.
+    /// Returns the addresses of the schedulers. The `configured` ones count only until a leader has
+    /// sent its list, because connecting to a machine that is gone delays a failover.
     pub(crate) fn schedulers(&self, configured: &[SocketAddr]) -> Vec<SocketAddr> {
         let assignment = self.assignment();
         let mut addresses = assignment.schedulers.clone();
@@ -103,15 +107,15 @@ impl NodeHandle {
         assignment
     }
 
-    /// Looks up a task instance in the node's assignment (desired state). Fails if the task was unassigned,
-    /// or reassigned with a new fencing epoch.
+    /// Looks up a task instance in the node's assignment (desired state). Fails if the task was
+    /// unassigned, or reassigned with a new fencing epoch.
     pub(crate) fn task(&self, id: &InstanceId) -> Result<TaskAssignment> {
         let task = self.assignment.borrow().task(id).cloned();
         task.with_context(|| format!("task {id} is no longer assigned to this node"))
     }
 
-    /// Logs a warning and queues it for the leader to record as an event of the task, or else of the node.
-    /// `reason` is one CamelCase word.
+    /// Logs a warning and queues it for the leader to record as an event of the task, or else of
+    /// the node. `reason` is one CamelCase word.
     pub(crate) fn warn(&self, task: Option<&dray_model::TaskId>, reason: &str, message: String) {
         let task = task.map(ToString::to_string).unwrap_or_default();
         tracing::warn!(reason, task, "{message}");

@@ -1,7 +1,8 @@
 //! An instance's local resources: its shim, files, logs and volumes.
 //!
-//! An instance is a task at a given fencing epoch on this node (`redis-0@3`). This module only locates and
-//! removes resources. Running and migrating containers is the job of `lifecycle`, `send` and `receive`.
+//! An instance is a task at a given fencing epoch on this node (`redis-0@3`). This module only
+//! locates and removes resources. Running and migrating containers is the job of `lifecycle`,
+//! `send` and `receive`.
 
 mod containers;
 mod counters;
@@ -34,7 +35,7 @@ pub(crate) use shim::{find, live, runtime_id};
 pub(crate) use trees::{archive_of, disk_bytes, trees, upper_dir, writable_dir, writable_layer};
 pub(crate) use volumes::fill::fill_volumes;
 pub(crate) use volumes::{
-    LocalVolume, VolumeContents, attach_volume, close_volumes, close_volumes_except, discard, grow_in_use,
-    local_volume, may_warm_up, notices_opens, open_volumes, stored_volumes, sweep_imports, thaw_all,
-    volume_dir, volumes,
+    LocalVolume, VolumeContents, attach_volume, close_volumes, close_volumes_except, discard,
+    grow_in_use, local_volume, may_warm_up, notices_opens, open_volumes, stored_volumes,
+    sweep_imports, thaw_all, volume_dir, volumes,
 };

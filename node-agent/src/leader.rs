@@ -1,12 +1,22 @@
-//! The agent's connection to the leading scheduler: the session, and lease extension while the cluster has no
-//! leader.
+//! The agent's connection to the leading scheduler: the session, and lease extension while the
+//! cluster has no leader.
 
 mod outage;
 mod session;
 pub(crate) mod shutdown;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use dray_agent_core::StatusReports;
+use dray_model::VolumeDir;
+use dray_model::assignment::{ImageReport, ReplicationOutcome};
+use dray_model::ids::{CheckpointName, MigrationId};
+use dray_model::node_probe::ProbeFailures;
+use dray_model::usage::UsageHistories;
 pub(crate) use outage::extend_leases;
 pub(crate) use session::run_sessions;
+use tokio::sync::watch;
 
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
@@ -14,15 +24,6 @@ use crate::machine::{Machine, Shares};
 use crate::network::deregistration::Deregistration;
 use crate::node::StateStore;
 use crate::transfer::LiveProgress;
-use dray_agent_core::StatusReports;
-use dray_model::VolumeDir;
-use dray_model::assignment::{ImageReport, ReplicationOutcome};
-use dray_model::ids::{CheckpointName, MigrationId};
-use dray_model::node_probe::ProbeFailures;
-use dray_model::usage::UsageHistories;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use tokio::sync::watch;
 
 /// The node state that the agent watches and reports to the leading scheduler on every change.
 #[derive(Debug, Clone)]
@@ -45,8 +46,8 @@ pub(crate) struct ReportSources {
     pub(crate) failures: watch::Receiver<Option<ProbeFailures>>,
     /// The shared paths. They are part of the node's registration, so a change ends the session.
     pub(crate) shares: watch::Receiver<Shares>,
-    /// Resource usage history of the tasks. For a task that has migrated to this node, the earlier history
-    /// received from the leader is added.
+    /// Resource usage history of the tasks. For a task that has migrated to this node, the earlier
+    /// history received from the leader is added.
     pub(crate) usage: watch::Sender<UsageHistories>,
 }
 

@@ -1,8 +1,9 @@
 //! Dray's node agent: runs and live-migrates the containers assigned to one machine.
 //!
-//! One async task, the *node actor* ([`node`]), owns this machine's assignment and observed state. It uses
-//! `dray-agent-core` to decide what to do next and delegates the work to [`lifecycle`], [`send`] and [`receive`], which
-//! report the results back as events. Containers outlive this process: a restarted agent adopts them.
+//! One async task, the *node actor* ([`node`]), owns this machine's assignment and observed state.
+//! It uses `dray-agent-core` to decide what to do next and delegates the work to [`lifecycle`],
+//! [`send`] and [`receive`], which report the results back as events. Containers outlive this
+//! process: a restarted agent adopts them.
 //!
 //! ```text
 //! scheduler --assignment--> leader --> node --actions--> lifecycle, send, receive --> runtime, image, network, checkpoint
@@ -51,6 +52,9 @@ mod serve;
 pub mod storage;
 mod transfer;
 
+use std::path::PathBuf;
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result};
 use contact::LeaderContact;
 use dray_model::usage::UsageHistories;
@@ -71,8 +75,6 @@ use probe::{ProbeLocks, Prober};
 use receive::MigrationTarget;
 use send::MigrationSource;
 use serve::AgentService;
-use std::path::PathBuf;
-use std::sync::Arc;
 use storage::checkpoint::Checkpoints;
 use storage::images::Images;
 use storage::volumes::VolumeService;
@@ -95,7 +97,8 @@ pub struct Options {
     /// Only validate the configuration file.
     #[arg(long)]
     pub check: bool,
-    /// Have the cluster drain this node until its next boot, and wait for that. The agent must be running.
+    /// Have the cluster drain this node until its next boot, and wait for that. The agent must be
+    /// running.
     #[arg(long, conflicts_with = "check")]
     pub drain: bool,
 }
@@ -147,7 +150,8 @@ async fn serve(config: Config) -> Result<()> {
     checkpoint::scan_store(&checkpoints).await?;
     let volumes = VolumeService::new(&machine, &node);
     let (usage, samples) = (watch::Sender::default(), usage::RecentSamples::default());
-    let measuring = usage::run_sampler(machine.clone(), node.clone(), usage.clone(), samples.clone());
+    let measuring =
+        usage::run_sampler(machine.clone(), node.clone(), usage.clone(), samples.clone());
     let session = leader::SessionContext {
         machine: machine.clone(),
         node: node.clone(),
@@ -173,12 +177,13 @@ async fn serve(config: Config) -> Result<()> {
     };
     let conditions = NodeConditions::new(&agent.machine, &agent.node, &catalog, &agent.contact);
     let report_sources = report_sources(&actor, &agent, (&transfers, &conditions), usage);
-    // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and the agent
-    // exits. Unlike `select!`, this polls only the future that was woken.
+    // Each future runs for the lifetime of the agent. When one finishes, the others are dropped and
+    // the agent exits. Unlike `select!`, this polls only the future that was woken.
     let mut loops = FuturesUnordered::from_iter([
         send::run_preflights(agent.source.clone(), actor.reports()).map(Ok).boxed_local(),
         actor.run().boxed_local(),
-        endpoints::run_resolver(agent.machine.clone(), agent.node.clone(), catalog.clone()).boxed_local(),
+        endpoints::run_resolver(agent.machine.clone(), agent.node.clone(), catalog.clone())
+            .boxed_local(),
         conditions.run().boxed_local(),
         dns::run_server(agent.machine.clone(), agent.node.clone(), catalog.clone()).boxed_local(),
         policy.run(agent.machine.clone(), agent.node.clone()).boxed_local(),
@@ -201,7 +206,11 @@ async fn serve(config: Config) -> Result<()> {
 }
 
 fn announce_start(machine: &Machine, node: &NodeHandle) {
-    tracing::info!(node = %machine.config.name, version = env!("CARGO_PKG_VERSION"), "starting node agent");
+    tracing::info!(
+        node = %machine.config.name,
+        version = env!("CARGO_PKG_VERSION"),
+        "starting node agent"
+    );
 
     if let Some(warning) = machine.criu.as_ref().and_then(machine::untested_criu_warning) {
         node.warn(None, "UntestedCriu", warning);
@@ -231,8 +240,10 @@ fn report_sources(
 /// Waits for SIGTERM or SIGINT.
 async fn terminated() -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
+    let mut terminate =
+        signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
+    let mut interrupt =
+        signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

@@ -19,8 +19,12 @@ mod stop;
 mod watch;
 mod workers;
 
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
 pub(crate) use bundle::CPU_PERIOD_US;
 pub(crate) use check::check;
+use dray_model::ids::InstanceId;
 pub(crate) use lease::{lease, renew};
 pub(crate) use multi_container::{observe_containers, watch_sidecar, watch_sidecars};
 pub(crate) use network::{PacketBuffers, connect, init_of, netns_of, return_packets};
@@ -32,6 +36,7 @@ pub(crate) use restart::{restart_sidecar, stop_sidecar};
 pub(crate) use run::kill_sidecars;
 pub(crate) use start::{prepare, start};
 pub(crate) use stop::stop;
+use tokio_util::task::TaskTracker;
 pub(crate) use watch::{exit_info, model_exit, watch, watch_after};
 
 use crate::contact::LeaderContact;
@@ -42,10 +47,6 @@ use crate::network::policy::PolicyEnforcer;
 use crate::send::MigrationSource;
 use crate::storage::images::Images;
 use crate::storage::secrets::Secrets;
-use anyhow::{Context as _, Result};
-use dray_model::ids::InstanceId;
-use std::sync::Arc;
-use tokio_util::task::TaskTracker;
 
 /// Shared state for creating, starting, stopping and removing containers. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -55,17 +56,17 @@ pub(crate) struct Lifecycle {
     pub(crate) contact: Arc<LeaderContact>,
     images: Images,
     pub(crate) secrets: Secrets,
-    /// The agent's sending side of migrations, which must release a container that it has frozen before the
-    /// container is removed.
+    /// The agent's sending side of migrations, which must release a container that it has frozen
+    /// before the container is removed.
     source: MigrationSource,
-    /// Signals when the firewall has the network policy rules for a container, so that its network can be
-    /// connected.
+    /// Signals when the firewall has the network policy rules for a container, so that its network
+    /// can be connected.
     policy: PolicyEnforcer,
-    /// Tracks the blocking threads that create resources for each task instance, so that its removal can wait
-    /// for them.
+    /// Tracks the blocking threads that create resources for each task instance, so that its
+    /// removal can wait for them.
     pub(crate) workers: InstanceMap<TaskTracker>,
-    /// Task instances whose main container has exited while this agent keeps their sidecars running and
-    /// watched.
+    /// Task instances whose main container has exited while this agent keeps their sidecars running
+    /// and watched.
     survivors: InstanceMap<()>,
     /// Network packets buffered for containers that are restored but not yet resumed.
     pub(crate) packets: InstanceMap<PacketBuffers>,
@@ -92,8 +93,8 @@ impl Lifecycle {
         }
     }
 
-    /// Runs blocking work that creates resources for a task instance. Removal of the instance waits for the
-    /// work to finish.
+    /// Runs blocking work that creates resources for a task instance. Removal of the instance waits
+    /// for the work to finish.
     pub(crate) async fn run_tracked<T: Send + 'static>(
         &self,
         id: &InstanceId,

@@ -1,6 +1,6 @@
-//! The machine's facilities for running and migrating containers: configuration, certificates, container
-//! runtime, cgroups, image store, CRIU and network. State of ongoing operations is not kept here, but in the
-//! modules that perform them.
+//! The machine's facilities for running and migrating containers: configuration, certificates,
+//! container runtime, cgroups, image store, CRIU and network. State of ongoing operations is not
+//! kept here, but in the modules that perform them.
 
 mod config;
 mod criu;
@@ -16,13 +16,15 @@ mod ports;
 mod shares;
 pub(crate) mod volume_links;
 
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow};
 pub(crate) use config::{Config, Encryption};
 pub(crate) use criu::untested_criu_warning;
 pub(crate) use devices::{ANONYMOUS_MINORS, any_loop_minor, kernel_id};
-pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
-
-use crate::files::PathContext as _;
-use anyhow::{Context as _, Result, anyhow};
 use dray_image::ImageStore;
 use dray_linux::mount::is_mount_point;
 use dray_migration::criu::Criu;
@@ -37,16 +39,15 @@ use limits::NodeLimits;
 use node_info::about;
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 use serde::{Deserialize, Serialize};
-use std::net::Ipv4Addr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
-use std::sync::Arc;
+pub(crate) use shares::{Shares, mounted_share, share_seen_by, watch_shares};
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, watch};
 use volume_links::VolumeLinks;
 
-/// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and network.
-/// Cheap to clone.
+use crate::files::PathContext as _;
+
+/// Shared handle to the node's configuration, container runtime, cgroups, image store, CRIU and
+/// network. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Machine(Arc<Facilities>);
 
@@ -62,13 +63,14 @@ pub(crate) struct Facilities {
     pub(crate) cgroups: CgroupRoot,
     pub(crate) images: ImageStore,
     pub(crate) volume_links: VolumeLinks,
-    /// `None` if no usable CRIU is installed, in which case tasks can't migrate to or from this node.
+    /// `None` if no usable CRIU is installed, in which case tasks can't migrate to or from this
+    /// node.
     pub(crate) criu: Option<Criu>,
     network: OnceCell<(NodeAddressing, NodeNetwork)>,
 }
 
-/// This node's addressing in the cluster's overlay network. The leader assigns it when the node first joins,
-/// and it never changes.
+/// This node's addressing in the cluster's overlay network. The leader assigns it when the node
+/// first joins, and it never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeAddressing {
     /// The cluster's address range.
@@ -85,8 +87,8 @@ impl std::ops::Deref for Machine {
 }
 
 impl Machine {
-    /// Initializes the node's container runtime, cgroups, image store and everything else that doesn't depend
-    /// on a scheduler.
+    /// Initializes the node's container runtime, cgroups, image store and everything else that
+    /// doesn't depend on a scheduler.
     pub(crate) async fn open(config: Config) -> Result<Machine> {
         format::ensure_supported(&config.data_dir)?;
         hardware::ensure_same_machine(&config.data_dir, "/sys".as_ref())?;
@@ -96,16 +98,17 @@ impl Machine {
         searchable_dir(&run_dir)?;
         private_dir(&dir("previous"))?;
         private_dir(&dir("volumes"))?;
-        // An incoming container's shim already has its own mount namespace when its volumes are mounted, so
-        // the mounts must propagate.
+        // An incoming container's shim already has its own mount namespace when its volumes are
+        // mounted, so the mounts must propagate.
         share_mounts(&dir("volumes"))?;
         let (criu, version) = criu::find(&config.data_dir).unzip();
-        let cgroups =
-            CgroupRoot::discover(&config.cgroup).context("failed to discover the cgroup hierarchies")?;
+        let cgroups = CgroupRoot::discover(&config.cgroup)
+            .context("failed to discover the cgroup hierarchies")?;
         cgroups.ensure().context("failed to create the agent's cgroup")?;
         if let Err(error) = cgroups.cgroup().confine_devices() {
             tracing::warn!(
-                "failed to restrict device access by cgroup; only the containers' mounts restrict it now: {:#}",
+                "failed to restrict device access by cgroup; only the containers' mounts restrict \
+                 it now: {:#}",
                 anyhow!(error)
             );
         }
@@ -146,8 +149,8 @@ impl Machine {
         info
     }
 
-    /// Sets up the node's network with the addressing assigned by the leader. Idempotent; fails if the
-    /// addressing has changed.
+    /// Sets up the node's network with the addressing assigned by the leader. Idempotent; fails if
+    /// the addressing has changed.
     pub(crate) async fn join(&self, addressing: NodeAddressing) -> Result<()> {
         let spec = NodeSpec {
             overlay: ipnet::Ipv4Net::new(addressing.overlay_ip, addressing.cidr.prefix_len())?,
@@ -162,8 +165,11 @@ impl Machine {
             ids::check(self.config.first_id, addressing.cidr)?;
             anyhow::Ok((addressing, NodeNetwork::ensure(spec).await?))
         };
-        let (joined, _) =
-            self.network.get_or_try_init(make).await.context("failed to set up the node's network")?;
+        let (joined, _) = self
+            .network
+            .get_or_try_init(make)
+            .await
+            .context("failed to set up the node's network")?;
         anyhow::ensure!(
             *joined == addressing,
             "the cluster assigned this node a different address: restart the agent"
@@ -171,7 +177,8 @@ impl Machine {
         Ok(())
     }
 
-    /// The combined CPU limit of all containers in millicores, if `[capacity]` is less than the machine has.
+    /// The combined CPU limit of all containers in millicores, if `[capacity]` is less than the
+    /// machine has.
     pub(crate) fn cpu_limit_millis(&self) -> Option<u64> {
         Some(self.about.capacity.cpu_millis)
             .filter(|millis| *millis < u64::from(self.about.capabilities.cpus) * 1000)
@@ -182,8 +189,8 @@ impl Machine {
         Ok(&self.joined()?.1)
     }
 
-    /// The host UID and GID of root in a task's containers. It is derived from the task's IP address, so it
-    /// is the same on every node.
+    /// The host UID and GID of root in a task's containers. It is derived from the task's IP
+    /// address, so it is the same on every node.
     pub(crate) fn root_id(&self, ip: Ipv4Addr) -> Result<u32> {
         let (addressing, _) = self.joined()?;
         let base = addressing.cidr.id_base(ip).map(|base| base - ID_RANGE + self.config.first_id);
@@ -239,18 +246,20 @@ pub(crate) fn searchable_dir(path: &Path) -> Result<()> {
     make_dir(path, 0o711)
 }
 
-/// Creates a directory that only root can enter (mode 0700), regardless of the modes of its contents.
+/// Creates a directory that only root can enter (mode 0700), regardless of the modes of its
+/// contents.
 pub(crate) fn private_dir(path: &Path) -> Result<()> {
     make_dir(path, 0o700)
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<()> {
     std::fs::create_dir_all(path).failed_to("create", path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).failed_to("set the mode of", path)
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
+        .failed_to("set the mode of", path)
 }
 
-/// Makes `dir` a shared mount, so that later mounts below it propagate to mount namespaces copied from this
-/// one.
+/// Makes `dir` a shared mount, so that later mounts below it propagate to mount namespaces copied
+/// from this one.
 fn share_mounts(dir: &Path) -> Result<()> {
     let share = || {
         if !is_mount_point(dir) {

@@ -1,12 +1,13 @@
 //! Dray's node agent.
 
-use clap::Parser;
-use dray_node_agent::{Options, run};
 use std::process::ExitCode;
 
+use clap::Parser;
+use dray_node_agent::{Options, run};
+
 fn main() -> ExitCode {
-    // This binary also serves as each container's shim and init process. Both must stay single-threaded, so
-    // dispatch to them before anything else.
+    // This binary also serves as each container's shim and init process. Both must stay
+    // single-threaded, so dispatch to them before anything else.
     if let Some(code) = dray_runtime::dispatch(std::env::args_os()) {
         return code;
     }

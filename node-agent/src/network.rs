@@ -1,7 +1,8 @@
 //! Keeps this node's network in step with the cluster.
 //!
 //! - [`catalog`]: this node's copy of the workload catalog
-//! - [`endpoints`]: resolves the IP addresses that local containers contact to the nodes that host them
+//! - [`endpoints`]: resolves the IP addresses that local containers contact to the nodes that host
+//!   them
 //! - [`dns`]: the DNS server for containers
 //! - [`policy`]: programs the kernel's firewall, service IPs and published ports
 //! - [`deregistration`]: takes a task out of service on all nodes before it is signaled

@@ -8,31 +8,35 @@ mod adopt;
 mod perform;
 mod state_store;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use dray_agent_core::observed::{ContainerRun, probe_targets};
+use dray_agent_core::reconcile::{
+    ReconcilePlan, mark_started, reconcile_restarts, waiting_instance,
+};
+use dray_agent_core::{
+    InstanceAction, InstanceEvent, InstanceStage, ObservedState, StatusReports,
+    instances_to_resize, reconcile,
+};
+use dray_linux::clock::unix_ms;
+use dray_model::assignment::Assignment;
+use dray_model::ids::{InstanceId, MigrationId, NodeName};
 pub(crate) use perform::ActionContext;
+pub(crate) use state_store::StateStore;
+use state_store::{Membership, PersistedState};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::handle::{IncomingMigration, NodeChannels, NodeMessage, publish};
 use crate::instance::thaw_all;
 use crate::lifecycle;
 use crate::machine::{Machine, blocking};
-use anyhow::Result;
-use dray_agent_core::observed::{ContainerRun, probe_targets};
-use dray_agent_core::reconcile::{ReconcilePlan, mark_started, reconcile_restarts, waiting_instance};
-use dray_agent_core::{
-    InstanceAction, InstanceEvent, InstanceStage, ObservedState, StatusReports, instances_to_resize,
-    reconcile,
-};
-use dray_linux::clock::unix_ms;
-use dray_model::assignment::Assignment;
-use dray_model::ids::{InstanceId, MigrationId, NodeName};
-pub(crate) use state_store::StateStore;
-use state_store::{Membership, PersistedState};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
-/// Delay in milliseconds before retrying a failed write of the node's assignment (desired state) to disk.
+/// Delay in milliseconds before retrying a failed write of the node's assignment (desired state) to
+/// disk.
 const PERSIST_RETRY_MS: u64 = 1_000;
 
 /// Minimum interval between fsyncs of the node's latest assignment. The syncs are
@@ -48,17 +52,19 @@ pub(crate) struct NodeActor {
     channels: NodeChannels,
     state: PersistedState,
     observed: ObservedState,
-    /// Cancellation token of the action (such as start or migrate) that is running for each task instance.
+    /// Cancellation token of the action (such as start or migrate) that is running for each task
+    /// instance.
     cancels: BTreeMap<InstanceId, CancellationToken>,
-    /// When to retry writing the node's assignment (desired state) to disk. Set only after a failed write.
+    /// When to retry writing the node's assignment (desired state) to disk. Set only after a failed
+    /// write.
     persist_retry_at_ms: Option<u64>,
     reports: watch::Sender<Arc<StatusReports>>,
     runs: watch::Sender<BTreeSet<ContainerRun>>,
 }
 
 impl NodeActor {
-    /// Loads the node's persisted assignment (desired state) and adopts the containers left by a previous
-    /// agent process.
+    /// Loads the node's persisted assignment (desired state) and adopts the containers left by a
+    /// previous agent process.
     pub(crate) async fn restore(parts: ActionContext, channels: NodeChannels) -> Result<NodeActor> {
         let machine = parts.lifecycle.machine.clone();
         let persisted = StateStore::open(&machine.config)?;
@@ -72,7 +78,8 @@ impl NodeActor {
         }
         if let Err(error) = machine.blocking(|_| Ok(dray_volume::remove_stale_traces()?)).await {
             tracing::warn!(
-                "failed to remove the ftrace instances that an earlier agent used to track volume writes: {error:#}"
+                "failed to remove the ftrace instances that an earlier agent used to track volume \
+                 writes: {error:#}"
             );
         }
         crate::instance::reset_priorities(&machine, &parts.lifecycle.node);
@@ -95,7 +102,8 @@ impl NodeActor {
         self.store.clone()
     }
 
-    /// Subscribes to the state of tasks, migrations and checkpoints, which the agent reports to the leader.
+    /// Subscribes to the state of tasks, migrations and checkpoints, which the agent reports to the
+    /// leader.
     pub(crate) fn reports(&self) -> watch::Receiver<Arc<StatusReports>> {
         self.reports.subscribe()
     }
@@ -129,8 +137,8 @@ impl NodeActor {
         match message {
             NodeMessage::Joined { place } => {
                 self.state.membership = Membership { place: Some(place) };
-                // Persist first: if the addressing has changed, joining fails and the agent exits, then uses
-                // the new addressing on restart.
+                // Persist first: if the addressing has changed, joining fails and the agent exits,
+                // then uses the new addressing on restart.
                 self.persist().await;
                 self.machine.join(place).await?;
             }
@@ -153,8 +161,12 @@ impl NodeActor {
 
     /// Refreshes the container statuses of a multi-container task instance.
     fn observe_containers(&mut self, id: &InstanceId) {
-        let is_alone =
-            self.state.assignment.tasks.get(&id.task).is_some_and(|task| task.template.containers.len() == 1);
+        let is_alone = self
+            .state
+            .assignment
+            .tasks
+            .get(&id.task)
+            .is_some_and(|task| task.template.containers.len() == 1);
         if let Some(instance) = self.observed.instances.get_mut(id).filter(|_| !is_alone) {
             lifecycle::observe_containers(&self.machine, id, instance);
         }
@@ -171,8 +183,8 @@ impl NodeActor {
         }
     }
 
-    /// Writes the node's assignment (desired state) to disk. On failure, the agent continues and retries
-    /// later, because its next actions may free disk space.
+    /// Writes the node's assignment (desired state) to disk. On failure, the agent continues and
+    /// retries later, because its next actions may free disk space.
     async fn persist(&mut self) {
         let persisted = self.store.clone();
         let state = self.state.clone();
@@ -186,14 +198,19 @@ impl NodeActor {
 
     /// Inspects a task instance again after its shim (container parent process) was unresponsive.
     async fn reinspect(&mut self, id: InstanceId) {
-        if self.observed.instances.get(&id).is_some_and(|have| have.stage == InstanceStage::Unresponsive) {
+        if self
+            .observed
+            .instances
+            .get(&id)
+            .is_some_and(|have| have.stage == InstanceStage::Unresponsive)
+        {
             let found = adopt::inspect(&self.parts, &id, &self.state.assignment).await;
             self.observed.instances.insert(id, found);
         }
     }
 
-    /// Starts all reconcile actions that are due and publishes the status reports for the leader. Returns
-    /// when to reconcile next.
+    /// Starts all reconcile actions that are due and publishes the status reports for the leader.
+    /// Returns when to reconcile next.
     fn act(&mut self) -> Option<u64> {
         let now_ms = unix_ms();
         // An assignment loaded from disk has generation zero.
@@ -230,15 +247,16 @@ impl NodeActor {
 
     /// Authorizes a source node to send a task, if this node is prepared for the migration.
     fn receive(&mut self, migration: MigrationId, source: &NodeName) -> Option<IncomingMigration> {
-        let (id, assigned) = waiting_instance(&self.state.assignment, &self.observed, migration, source)?;
+        let (id, assigned) =
+            waiting_instance(&self.state.assignment, &self.observed, migration, source)?;
         self.observed.observe(&id, InstanceEvent::Receiving, unix_ms());
         let cancel = CancellationToken::new();
         self.cancels.insert(id.clone(), cancel.clone());
         Some(IncomingMigration { id, migration: assigned.clone(), cancel })
     }
 
-    /// Sends the node's new lease expiry to the shims of all tasks that must be frozen when the lease
-    /// expires.
+    /// Sends the node's new lease expiry to the shims of all tasks that must be frozen when the
+    /// lease expires.
     fn renew_leases(&self) {
         let mut leases = Vec::new();
         for task in self.state.assignment.tasks.values() {
@@ -261,7 +279,10 @@ impl NodeActor {
 
 /// Syncs the node's accepted assignments to disk. Runs separately, because the
 /// agent's main loop must never wait for an fsync.
-async fn sync_assignments(persisted: Arc<StateStore>, mut accepted: watch::Receiver<Arc<Assignment>>) {
+async fn sync_assignments(
+    persisted: Arc<StateStore>,
+    mut accepted: watch::Receiver<Arc<Assignment>>,
+) {
     while accepted.changed().await.is_ok() {
         let persisted = persisted.clone();
         let assignment = accepted.borrow_and_update().clone();

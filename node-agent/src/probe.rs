@@ -5,8 +5,8 @@
 //!     ^---------- health derived from the results (dray_agent_core::health) ----'
 //! ```
 //!
-//! Probe results are stored in a file ([`record`]), so they survive an agent restart and migrate with the
-//! task.
+//! Probe results are stored in a file ([`record`]), so they survive an agent restart and migrate
+//! with the task.
 
 mod check;
 mod command;
@@ -21,14 +21,10 @@ mod record;
 mod tests;
 mod tls;
 
-pub(crate) use hooks::run_pre_stop;
-pub(crate) use ingress::inspect_ingress;
-pub(crate) use locks::ProbeLocks;
-pub(crate) use record::{extend_start_period, load_health, save_health, task_health};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
-use crate::handle::NodeHandle;
-use crate::instance::InstanceContainer;
-use crate::machine::Machine;
 use anyhow::Result;
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::health::{
@@ -42,18 +38,23 @@ use dray_model::assignment::TaskAssignment;
 use dray_model::health::{Probe, ProbeCheck};
 use dray_model::ids::InstanceId;
 use futures::future::try_join_all;
+pub(crate) use hooks::run_pre_stop;
+pub(crate) use ingress::inspect_ingress;
+pub(crate) use locks::ProbeLocks;
 use permits::FairPermits;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
+pub(crate) use record::{extend_start_period, load_health, save_health, task_health};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::handle::NodeHandle;
+use crate::instance::InstanceContainer;
+use crate::machine::Machine;
+
 /// Maximum number of health probes that are being launched at the same time on this node.
 const MAX_CONCURRENT_PROBES: usize = 8;
-/// How long a probe counts against [`MAX_CONCURRENT_PROBES`]. A probe's cost is in starting it, so one that is merely
-/// waiting doesn't block others.
+/// How long a probe counts against [`MAX_CONCURRENT_PROBES`]. A probe's cost is in starting it, so
+/// one that is merely waiting doesn't block others.
 const PROBE_PERMIT_DURATION: Duration = Duration::from_millis(300);
 /// Lower bound for the interval of an image's `HEALTHCHECK`.
 const MIN_IMAGE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,7 +84,9 @@ pub(crate) async fn run_probes(prober: Prober, mut runs: watch::Receiver<BTreeSe
         let now = runs.borrow_and_update().clone();
         examined.retain(|run, _| now.contains(run));
         for run in now {
-            examined.entry(run).or_insert_with_key(|(id, _)| spawn_probes(prober.clone(), id.clone()));
+            examined
+                .entry(run)
+                .or_insert_with_key(|(id, _)| spawn_probes(prober.clone(), id.clone()));
         }
         if runs.changed().await.is_err() {
             return;
@@ -91,8 +94,8 @@ pub(crate) async fn run_probes(prober: Prober, mut runs: watch::Receiver<BTreeSe
     }
 }
 
-/// Starts the health probes of a task's containers. Dropping the returned handle stops them, and aborts any
-/// probe in flight.
+/// Starts the health probes of a task's containers. Dropping the returned handle stops them, and
+/// aborts any probe in flight.
 fn spawn_probes(prober: Prober, id: InstanceId) -> AbortOnDropHandle<()> {
     AbortOnDropHandle::new(tokio::spawn(async move {
         if let Err(error) = probe_task(&prober, &id).await {
@@ -101,9 +104,13 @@ fn spawn_probes(prober: Prober, id: InstanceId) -> AbortOnDropHandle<()> {
     }))
 }
 
-/// Initializes the health probe results of a task that has just started, and returns its health. A failure to
-/// read the container image's `HEALTHCHECK` is ignored here and surfaces during probing.
-pub(crate) async fn init_health(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> HealthStatus {
+/// Initializes the health probe results of a task that has just started, and returns its health. A
+/// failure to read the container image's `HEALTHCHECK` is ignored here and surfaces during probing.
+pub(crate) async fn init_health(
+    machine: &Machine,
+    id: &InstanceId,
+    task: &TaskAssignment,
+) -> HealthStatus {
     let mut all = HealthStatus::Ready;
     // A sidecar that outlived its main container keeps its probe results.
     let is_new = |member: &InstanceContainer| {
@@ -115,8 +122,8 @@ pub(crate) async fn init_health(machine: &Machine, id: &InstanceId, task: &TaskA
     all
 }
 
-/// Resets one container's probe results and returns the task's health. `own` is the task with its template
-/// reduced to this one container.
+/// Resets one container's probe results and returns the task's health. `own` is the task with its
+/// template reduced to this one container.
 pub(crate) async fn init_container_health(
     machine: &Machine,
     member: &InstanceContainer,
@@ -124,20 +131,24 @@ pub(crate) async fn init_container_health(
 ) -> HealthStatus {
     let probes = probes(machine, own).await.unwrap_or_default();
     // The processes in a checkpoint have had their hook.
-    let results =
-        ProbeResults { post_start: own.restore.as_ref().map(|_| Ok(())), ..ProbeResults::new(unix_ms()) };
+    let results = ProbeResults {
+        post_start: own.restore.as_ref().map(|_| Ok(())),
+        ..ProbeResults::new(unix_ms())
+    };
     record_result(machine, member, &HealthRecord::new(&results, &probes, false))
 }
 
-/// Probes a container of a starting task until it is ready. Fails when the probe reaches its failure
-/// threshold.
+/// Probes a container of a starting task until it is ready. Fails when the probe reaches its
+/// failure threshold.
 pub(crate) async fn until_ready(
     prober: &Prober,
     member: &InstanceContainer,
     own: &TaskAssignment,
 ) -> Result<()> {
-    let probes =
-        ContainerProbes { ready: probes(&prober.machine, own).await?.ready, ..ContainerProbes::default() };
+    let probes = ContainerProbes {
+        ready: probes(&prober.machine, own).await?.ready,
+        ..ContainerProbes::default()
+    };
     let Some(probe) = &probes.ready else { return Ok(()) };
     let mut results = ProbeResults::new(unix_ms());
     loop {
@@ -148,7 +159,8 @@ pub(crate) async fn until_ready(
             HealthStatus::Ready => return Ok(()),
             HealthStatus::Unhealthy { reason } => anyhow::bail!(reason),
             HealthStatus::Unready { .. } => {
-                tokio::time::sleep(results.next_interval(ProbeKind::Readiness, probe, unix_ms())).await
+                tokio::time::sleep(results.next_interval(ProbeKind::Readiness, probe, unix_ms()))
+                    .await
             }
         }
     }
@@ -159,28 +171,36 @@ fn probed_containers(
     id: &InstanceId,
     task: &TaskAssignment,
 ) -> impl Iterator<Item = (InstanceContainer, TaskAssignment)> + use<> {
-    InstanceContainer::all_of(id, task).into_iter().filter(|(_, own)| !own.template.container().is_init)
+    InstanceContainer::all_of(id, task)
+        .into_iter()
+        .filter(|(_, own)| !own.template.container().is_init)
 }
 
 /// Stores one container's probe results and returns the task's resulting health.
-fn record_result(machine: &Machine, member: &InstanceContainer, record: &HealthRecord) -> HealthStatus {
+fn record_result(
+    machine: &Machine,
+    member: &InstanceContainer,
+    record: &HealthRecord,
+) -> HealthStatus {
     save_health(machine, member, record);
     record::task_health_with(machine, &member.instance, Some((member, &record.status)))
 }
 
-/// A container's probes from its manifest. The readiness probe defaults to the image's `HEALTHCHECK`.
+/// A container's probes from its manifest. The readiness probe defaults to the image's
+/// `HEALTHCHECK`.
 async fn probes(machine: &Machine, task: &TaskAssignment) -> Result<ContainerProbes> {
     let container = task.template.container();
     let mut image_probe = None;
     if let Some(image) = task.image.clone().filter(|_| container.healthcheck.is_none()) {
-        let image = machine.blocking(move |machine| Ok(machine.images.image(&image.digest.parse()?)?));
+        let image =
+            machine.blocking(move |machine| Ok(machine.images.image(&image.digest.parse()?)?));
         image_probe = image.await?.config.healthcheck.map(from_healthcheck);
     }
     Ok(ContainerProbes::of_container(container, image_probe))
 }
 
-/// Converts an image's `HEALTHCHECK` to a probe. Defaults follow Docker, except for a start period of one
-/// minute: image authors don't expect a slow start to get the container killed.
+/// Converts an image's `HEALTHCHECK` to a probe. Defaults follow Docker, except for a start period
+/// of one minute: image authors don't expect a slow start to get the container killed.
 fn from_healthcheck(check: Healthcheck) -> Probe {
     const DOCKER_DEFAULT: Duration = Duration::from_secs(30);
     Probe {
@@ -207,13 +227,18 @@ async fn probe_task(prober: &Prober, id: &InstanceId) -> Result<()> {
 }
 
 /// Probes one container periodically and reports health changes to the node actor.
-async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssignment) -> Result<()> {
+async fn probe_container(
+    prober: &Prober,
+    id: &InstanceContainer,
+    task: TaskAssignment,
+) -> Result<()> {
     let probes = probes(&prober.machine, &task).await?;
     let separately = !id.is_main() && restarts_separately(&task.template.restart);
     let known = load_health(&prober.machine, id);
     let mut results = known.map_or_else(|| ProbeResults::resume(unix_ms()), |known| known.results);
     let report = async |results: &ProbeResults| {
-        let status = record_result(&prober.machine, id, &HealthRecord::new(results, &probes, separately));
+        let status =
+            record_result(&prober.machine, id, &HealthRecord::new(results, &probes, separately));
         prober.node.send_event(&id.instance, InstanceEvent::HealthChanged(status)).await;
     };
     if let Some(hook) = probes.post_start.as_ref().filter(|_| results.post_start.is_none()) {
@@ -252,9 +277,14 @@ async fn probe_container(prober: &Prober, id: &InstanceContainer, task: TaskAssi
     }
 }
 
-/// Delay before a container's first probe. Containers that have already passed a probe get a jittered delay,
-/// so that an agent restart doesn't probe them all at once.
-fn initial_delay(id: &InstanceId, results: &ProbeResults, kind: ProbeKind, probe: &Probe) -> Duration {
+/// Delay before a container's first probe. Containers that have already passed a probe get a
+/// jittered delay, so that an agent restart doesn't probe them all at once.
+fn initial_delay(
+    id: &InstanceId,
+    results: &ProbeResults,
+    kind: ProbeKind,
+    probe: &Probe,
+) -> Duration {
     let jitter = f64::from(crc32fast::hash(id.to_string().as_bytes())) / f64::from(u32::MAX);
     if results.get(kind).succeeded { probe.interval.mul_f64(jitter) } else { Duration::ZERO }
 }
@@ -271,8 +301,10 @@ async fn probe_once(
     if check::is_frozen(&prober.machine, id) {
         return None;
     }
-    let asking =
-        timeout(probe.timeout, check::run_check(&prober.machine, (id, task.ip), &probe.check, guard));
+    let asking = timeout(
+        probe.timeout,
+        check::run_check(&prober.machine, (id, task.ip), &probe.check, guard),
+    );
     tokio::pin!(asking);
     let result = match timeout(PROBE_PERMIT_DURATION, &mut asking).await {
         Ok(result) => result,

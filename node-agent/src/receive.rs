@@ -1,5 +1,6 @@
-//! The target side of a migration: receives a container while it still runs on the source, restores it, keeps
-//! it frozen until the migration commits, and resumes it. Restoring from a checkpoint uses the same code.
+//! The target side of a migration: receives a container while it still runs on the source, restores
+//! it, keeps it frozen until the migration commits, and resumes it. Restoring from a checkpoint
+//! uses the same code.
 //!
 //! ```text
 //! migration ------> stream -> inbox -> store, unpack -> restore -> frozen until commit -> release
@@ -26,22 +27,22 @@ mod unpack;
 mod volumes;
 mod warm_up;
 
+use budget::MemoryBudget;
 pub(crate) use fetch::fetch;
 pub(crate) use filesystems::{mounts_to_take, why_devices_change};
 pub(crate) use from_checkpoint::restore_checkpoint;
 pub(crate) use memory_stream::receive as receive_memory_stream;
 pub(crate) use migration::receive;
+use page_streams::PageStreams;
 pub(crate) use release::release;
 pub(crate) use requirements::{UnmetRequirement, check_requirements, stored_volume_bytes};
+use store::ActiveStores;
 
 use crate::handle::NodeHandle;
 use crate::lifecycle::Lifecycle;
 use crate::machine::Machine;
 use crate::storage::checkpoint::Checkpoints;
 use crate::transfer::Transfers;
-use budget::MemoryBudget;
-use page_streams::PageStreams;
-use store::ActiveStores;
 
 /// Shared state of this node as a migration target. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -53,7 +54,8 @@ pub(crate) struct MigrationTarget {
     transfers: Transfers,
     /// Divides this node's free memory among incoming tasks.
     budget: MemoryBudget,
-    /// The page stores (buffers for received memory pages) of the incoming migrations that are in progress.
+    /// The page stores (buffers for received memory pages) of the incoming migrations that are in
+    /// progress.
     stores: ActiveStores,
     pub(crate) page_streams: PageStreams,
 }

@@ -1,6 +1,11 @@
-//! Building blocks of the agent's gRPC calls and handlers: clients, response streams and error statuses.
+//! Building blocks of the agent's gRPC calls and handlers: clients, response streams and error
+//! statuses.
 
-use crate::machine::Machine;
+use std::fmt::Display;
+use std::io::{self, BufWriter, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+
 use anyhow::{Result, anyhow};
 use bytes::{Buf as _, Bytes};
 use dray_agent_core::fence::PeerSilence;
@@ -11,10 +16,6 @@ use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::Peer;
 use dray_proto::internal::ContactRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
-use std::fmt::Display;
-use std::io::{self, BufWriter, Read, Write};
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -22,7 +23,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-/// Maximum payload size of one gRPC message that carries part of an image, a volume or a checkpoint file.
+use crate::machine::Machine;
+
+/// Maximum payload size of one gRPC message that carries part of an image, a volume or a checkpoint
+/// file.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 
 /// The response stream of a server-streaming RPC.
@@ -30,8 +34,8 @@ pub(crate) type ResponseStream<T> = ReceiverStream<Result<T, Status>>;
 /// The sending end of a [`ResponseStream`]. A send fails only if the client has disconnected.
 pub(crate) type ResponseSender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// Creates a client with its own connection to the agent of `node`, which must be the one that answers at
-/// `address`.
+/// Creates a client with its own connection to the agent of `node`, which must be the one that
+/// answers at `address`.
 pub(crate) fn peer_client(
     machine: &Machine,
     node: &NodeName,
@@ -42,15 +46,23 @@ pub(crate) fn peer_client(
 }
 
 /// Asks a peer for how long it has heard from no leader. `None` means that it didn't respond.
-pub(crate) async fn ask_silence(machine: &Machine, name: &NodeName, peer: &PeerNode) -> Option<PeerSilence> {
+pub(crate) async fn ask_silence(
+    machine: &Machine,
+    name: &NodeName,
+    peer: &PeerNode,
+) -> Option<PeerSilence> {
     const CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 
     let mut client = peer_client(machine, name, peer.peer_address).ok()?;
-    let answer = tokio::time::timeout(CONTACT_TIMEOUT, client.contact(ContactRequest {})).await.ok()?.ok()?;
+    let answer = tokio::time::timeout(CONTACT_TIMEOUT, client.contact(ContactRequest {}))
+        .await
+        .ok()?
+        .ok()?;
     Some(PeerSilence { silence_ms: answer.into_inner().silence_ms, received_ms: boot_ms() })
 }
 
-/// Converts the status that a server returned to an error with only its message, or the cause of a transport failure.
+/// Converts the status that a server returned to an error with only its message, or the cause of a
+/// transport failure.
 pub(crate) fn remote_error(status: Status) -> anyhow::Error {
     anyhow!(dray_proto::status::cause(&status))
 }
@@ -67,8 +79,8 @@ pub(crate) fn aborted(error: impl Display) -> Status {
     Status::aborted(format!("{error:#}"))
 }
 
-/// Streams the responses that `work` sends from a blocking thread. If `work` fails, the stream ends with the
-/// status that `to_status` makes of the error.
+/// Streams the responses that `work` sends from a blocking thread. If `work` fails, the stream ends
+/// with the status that `to_status` makes of the error.
 pub(crate) fn stream_from_thread<T: Send + 'static>(
     to_status: fn(anyhow::Error) -> Status,
     work: impl FnOnce(&ResponseSender<T>) -> Result<()> + Send + 'static,
@@ -77,15 +89,17 @@ pub(crate) fn stream_from_thread<T: Send + 'static>(
     tokio::task::spawn_blocking(move || {
         // After a panic, the stream would otherwise end as if it were complete.
         let result = catch_unwind(AssertUnwindSafe(|| work(&responses)));
-        if let Err(error) = result.unwrap_or_else(|_| Err(anyhow!("the agent has panicked; see its log"))) {
+        if let Err(error) =
+            result.unwrap_or_else(|_| Err(anyhow!("the agent has panicked; see its log")))
+        {
             let _ = responses.blocking_send(Err(to_status(error)));
         }
     });
     stream.into()
 }
 
-/// Returns a writer that splits its input into chunks, wraps each with `message` and sends it to the channel
-/// `to`. Blocks while the channel is full.
+/// Returns a writer that splits its input into chunks, wraps each with `message` and sends it to
+/// the channel `to`. Blocks while the channel is full.
 pub(crate) fn chunk_writer<M>(to: &mpsc::Sender<M>, message: fn(Bytes) -> M) -> impl Write {
     cancelable_chunk_writer(to, message, CancellationToken::new())
 }
@@ -142,8 +156,9 @@ impl<M> Write for ChunkWriter<'_, M> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use futures::StreamExt as _;
+
+    use super::*;
 
     #[tokio::test]
     async fn panic_does_not_end_a_stream_as_if_complete() {

@@ -1,5 +1,5 @@
-//! The source side of a migration: copies a container while it runs, freezes it, and sends the remaining
-//! state. Taking a checkpoint uses the same code, but writes to this node's disk.
+//! The source side of a migration: copies a container while it runs, freezes it, and sends the
+//! remaining state. Taking a checkpoint uses the same code, but writes to this node's disk.
 //!
 //! ```text
 //! migration -> precopy (memory and files) -> freeze -> stop_and_copy -> frozen until commit or abort
@@ -38,8 +38,12 @@ mod trees;
 mod version;
 mod volumes;
 
+use std::sync::Arc;
+
 pub(crate) use engine::{EngineChoice, USE_AUTO, is_plain_precopy};
+use frozen::FrozenContainer;
 pub(crate) use frozen::{kill, retain_frozen};
+use history::MigrationHistory;
 pub(crate) use history::PastCosts;
 pub(crate) use migration::send;
 pub(crate) use pages::serve_pages;
@@ -48,6 +52,7 @@ pub(crate) use task::{DumpCandidate, blocks};
 pub(crate) use thaw::{resume, thaw};
 pub(crate) use throttle::{is_throttled, lift_throttle};
 pub(crate) use to_checkpoint::take_checkpoint;
+use tokio::sync::Semaphore;
 pub(crate) use transient::EXEC_GRACE;
 pub(crate) use version::choose as choose_version;
 
@@ -56,10 +61,6 @@ use crate::instance::InstanceMap;
 use crate::machine::Machine;
 use crate::storage::checkpoint::Checkpoints;
 use crate::transfer::{Pacer, Transfers};
-use frozen::FrozenContainer;
-use history::MigrationHistory;
-use std::sync::Arc;
-use tokio::sync::Semaphore;
 
 /// Shared state of this node as a migration source. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -95,9 +96,9 @@ impl MigrationSource {
             node: node.clone(),
             checkpoints: checkpoints.clone(),
             transfers: transfers.clone(),
-            freeze_permits: Arc::new(
-                Semaphore::new(machine.about.capabilities.concurrent_freezes() as usize),
-            ),
+            freeze_permits: Arc::new(Semaphore::new(
+                machine.about.capabilities.concurrent_freezes() as usize,
+            )),
             frozen: InstanceMap::default(),
             history: MigrationHistory::default(),
             rechecks: InstanceMap::default(),

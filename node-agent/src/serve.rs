@@ -1,5 +1,5 @@
-//! The agent's gRPC server for other agents and the schedulers. This file, [`containers`] and [`node_images`]
-//! list every RPC and who may call it.
+//! The agent's gRPC server for other agents and the schedulers. This file, [`containers`] and
+//! [`node_images`] list every RPC and who may call it.
 
 mod checkpoint;
 mod containers;
@@ -17,6 +17,35 @@ mod preflight;
 mod selected;
 mod threads;
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use dray_model::NodeName;
+use dray_model::ids::InstanceId;
+use dray_pki::tls::Peer as Caller;
+use dray_proto::convert::from_json;
+use dray_proto::internal::node_container_service_server::NodeContainerServiceServer;
+use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
+use dray_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
+use dray_proto::internal::{
+    CheckContainerRequest, CheckContainerResponse, ConnectionsRequest, ContactRequest,
+    ContactResponse, FetchCheckpointRequest, HasFloatingIpRequest, HasFloatingIpResponse,
+    InspectIngressRequest, InspectIngressResponse, ListeningPortsRequest, ListeningPortsResponse,
+    MeasureVolumesRequest, MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest,
+    OfferResponse, PagesRequest, PagesResponse, PreflightRequest, PreflightResponse,
+    ReadVolumesRequest, ReplicateVolumeRequest, ReplicateVolumeResponse, RunCommandRequest,
+    RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse, StoredCheckpoint, StoredImages,
+    YieldFloatingIpRequest, YieldFloatingIpResponse,
+};
+use dray_proto::v1::{
+    Chunk, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
+    ImportImageRequest, ListConnectionsResponse, LogsRequest, LogsResponse, TaskConnections,
+};
+use tokio::net::TcpListener;
+use tokio_stream::StreamExt as _;
+use tonic::{Request, Response, Status, Streaming};
+
 use crate::contact::LeaderContact;
 use crate::handle::NodeHandle;
 use crate::instance::InstanceContainer;
@@ -32,37 +61,11 @@ use crate::send::{self, MigrationSource};
 use crate::storage::checkpoint::Checkpoints;
 use crate::storage::images::Images;
 use crate::storage::volumes::{self, VolumeService};
-use anyhow::{Context as _, Result};
-use dray_model::NodeName;
-use dray_model::ids::InstanceId;
-use dray_pki::tls::Peer as Caller;
-use dray_proto::convert::from_json;
-use dray_proto::internal::node_container_service_server::NodeContainerServiceServer;
-use dray_proto::internal::node_image_service_server::NodeImageServiceServer;
-use dray_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
-use dray_proto::internal::{
-    CheckContainerRequest, CheckContainerResponse, ConnectionsRequest, ContactRequest, ContactResponse,
-    FetchCheckpointRequest, HasFloatingIpRequest, HasFloatingIpResponse, InspectIngressRequest,
-    InspectIngressResponse, ListeningPortsRequest, ListeningPortsResponse, MeasureVolumesRequest,
-    MeasureVolumesResponse, MigrateRequest, MigrateResponse, OfferRequest, OfferResponse, PagesRequest,
-    PagesResponse, PreflightRequest, PreflightResponse, ReadVolumesRequest, ReplicateVolumeRequest,
-    ReplicateVolumeResponse, RunCommandRequest, RunCommandResponse, StoreVolumeRequest, StoreVolumeResponse,
-    StoredCheckpoint, StoredImages, YieldFloatingIpRequest, YieldFloatingIpResponse,
-};
-use dray_proto::v1::{
-    Chunk, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, ImportCheckpointRequest,
-    ImportImageRequest, ListConnectionsResponse, LogsRequest, LogsResponse, TaskConnections,
-};
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::net::TcpListener;
-use tokio_stream::StreamExt as _;
-use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum size of a gRPC message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of concurrent RPCs per connection. A scheduler multiplexes all users' log and exec streams
-/// over one connection.
+/// Maximum number of concurrent RPCs per connection. A scheduler multiplexes all users' log and
+/// exec streams over one connection.
 const MAX_CONCURRENT_STREAMS: u32 = 2048;
 
 /// Implements the agent's gRPC services. Cheap to clone.
@@ -87,7 +90,12 @@ pub(crate) async fn serve(agent: AgentService) -> Result<()> {
     let listener =
         TcpListener::bind(listen).await.with_context(|| format!("failed to listen on {listen}"))?;
     let (daemons, others) = agent.machine.credentials.incoming(listener);
-    tokio::spawn(metrics::serve(agent.machine.clone(), agent.node.clone(), agent.contact.clone(), others));
+    tokio::spawn(metrics::serve(
+        agent.machine.clone(),
+        agent.node.clone(),
+        agent.contact.clone(),
+        others,
+    ));
 
     let page_streams = agent.target.page_streams.clone();
     let daemons = daemons.filter_map(move |accepted| match accepted {
@@ -152,7 +160,10 @@ impl PeerService for AgentService {
     type ExecStream = ResponseStream<ExecResponse>;
     type ForwardStream = ResponseStream<ForwardResponse>;
 
-    async fn migrate(&self, request: Request<Streaming<MigrateRequest>>) -> RpcResult<Self::MigrateStream> {
+    async fn migrate(
+        &self,
+        request: Request<Streaming<MigrateRequest>>,
+    ) -> RpcResult<Self::MigrateStream> {
         let source = require_node(&request)?;
         receive::receive(self.target.clone(), source, request.into_inner()).await.map(Response::new)
     }
@@ -167,12 +178,20 @@ impl PeerService for AgentService {
             .map(Response::new)
     }
 
-    async fn pages(&self, request: Request<Streaming<PagesRequest>>) -> RpcResult<Self::PagesStream> {
+    async fn pages(
+        &self,
+        request: Request<Streaming<PagesRequest>>,
+    ) -> RpcResult<Self::PagesStream> {
         let target = require_node(&request)?;
-        send::serve_pages(self.source.clone(), target, request.into_inner()).await.map(Response::new)
+        send::serve_pages(self.source.clone(), target, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
-    async fn import_image(&self, request: Request<Streaming<ImportImageRequest>>) -> RpcResult<StoredImages> {
+    async fn import_image(
+        &self,
+        request: Request<Streaming<ImportImageRequest>>,
+    ) -> RpcResult<StoredImages> {
         require_scheduler(&request)?;
         image::import(&self.images, request.into_inner()).await.map(Response::new)
     }
@@ -206,7 +225,9 @@ impl PeerService for AgentService {
         request: Request<Streaming<ReplicateVolumeRequest>>,
     ) -> RpcResult<Self::ReplicateVolumeStream> {
         let source = require_node(&request)?;
-        volumes::receive(self.volumes.clone(), source, request.into_inner()).await.map(Response::new)
+        volumes::receive(self.volumes.clone(), source, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn export_volume(
@@ -216,7 +237,8 @@ impl PeerService for AgentService {
         require_scheduler(&request)?;
         let parse = |(name, dir): (String, String)| Some((name, dir.parse().ok()?));
         let dirs: Option<_> = request.into_inner().dirs.into_iter().map(parse).collect();
-        let dirs = dirs.ok_or_else(|| Status::internal("invalid volume name in the export request"))?;
+        let dirs =
+            dirs.ok_or_else(|| Status::internal("invalid volume name in the export request"))?;
         Ok(Response::new(volumes::export(self.volumes.clone(), dirs)))
     }
 
@@ -226,7 +248,8 @@ impl PeerService for AgentService {
     ) -> RpcResult<MeasureVolumesResponse> {
         require_scheduler(&request)?;
         let dirs = request.into_inner().dirs;
-        let measured = self.machine.blocking(move |machine| Ok(volumes::measure(machine, dirs))).await;
+        let measured =
+            self.machine.blocking(move |machine| Ok(volumes::measure(machine, dirs))).await;
         measured.map(Response::new).map_err(rpc::internal)
     }
 
@@ -248,14 +271,19 @@ impl PeerService for AgentService {
         exec::exec(self.clone(), request.into_inner()).await.map(Response::new)
     }
 
-    async fn forward(&self, request: Request<Streaming<ForwardRequest>>) -> RpcResult<Self::ForwardStream> {
+    async fn forward(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> RpcResult<Self::ForwardStream> {
         require_scheduler(&request)?;
         forward::forward(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn preflight(&self, request: Request<PreflightRequest>) -> RpcResult<PreflightResponse> {
         require_scheduler(&request)?;
-        preflight::preflight(&self.source, &self.probe_locks, request.into_inner()).await.map(Response::new)
+        preflight::preflight(&self.source, &self.probe_locks, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn offer(&self, request: Request<OfferRequest>) -> RpcResult<OfferResponse> {
@@ -272,23 +300,35 @@ impl PeerService for AgentService {
         require_scheduler(&request)?;
         let CheckContainerRequest { container, digest } = request.into_inner();
         let container = from_json(&container, "container")?;
-        let found =
-            self.machine.blocking(move |machine| lifecycle::check(machine, &container, &digest)).await;
+        let found = self
+            .machine
+            .blocking(move |machine| lifecycle::check(machine, &container, &digest))
+            .await;
         found.map(Response::new).map_err(rpc::internal)
     }
 
-    async fn connections(&self, request: Request<ConnectionsRequest>) -> RpcResult<ListConnectionsResponse> {
+    async fn connections(
+        &self,
+        request: Request<ConnectionsRequest>,
+    ) -> RpcResult<ListConnectionsResponse> {
         require_scheduler(&request)?;
         let count = |machine: &Machine| {
             let mut passing = machine.network()?.count_nat_flows()?;
-            // Connections to a floating IP aren't tracked, so all that take the detour count as one.
-            passing
-                .extend(machine.network()?.forwarded_floating_ips()?.into_iter().map(|address| (address, 1)));
+            // Connections to a floating IP aren't tracked, so all that take the detour count as
+            // one.
+            passing.extend(
+                machine
+                    .network()?
+                    .forwarded_floating_ips()?
+                    .into_iter()
+                    .map(|address| (address, 1)),
+            );
             Ok(passing)
         };
         let passing = self.machine.blocking(count).await;
         let passing = passing.map_err(rpc::internal)?.into_iter();
-        let items = passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
+        let items =
+            passing.map(|(ip, count)| TaskConnections { task: ip.to_string(), count }).collect();
         Ok(Response::new(ListConnectionsResponse { items }))
     }
 
@@ -298,7 +338,8 @@ impl PeerService for AgentService {
     ) -> RpcResult<ListeningPortsResponse> {
         require_scheduler(&request)?;
         let assignment = self.node.assignment();
-        let ports = self.machine.blocking(move |machine| machine.listening_ports(&assignment.schedulers));
+        let ports =
+            self.machine.blocking(move |machine| machine.listening_ports(&assignment.schedulers));
         ports.await.map(Response::new).map_err(rpc::internal)
     }
 
@@ -339,7 +380,10 @@ impl PeerService for AgentService {
         Ok(Response::new(YieldFloatingIpResponse {}))
     }
 
-    async fn run_command(&self, request: Request<RunCommandRequest>) -> RpcResult<RunCommandResponse> {
+    async fn run_command(
+        &self,
+        request: Request<RunCommandRequest>,
+    ) -> RpcResult<RunCommandResponse> {
         require_scheduler(&request)?;
         let run = move |machine: &Machine| maintenance::run_command(machine, request.get_ref());
         self.machine.blocking(run).await.map(Response::new).map_err(rpc::internal)
@@ -351,8 +395,13 @@ impl PeerService for AgentService {
     }
 }
 
-/// Looks up one of a task's containers on this node by name. An empty name selects the main container.
-fn find_container(agent: &AgentService, id: &InstanceId, name: &str) -> Result<InstanceContainer, Status> {
+/// Looks up one of a task's containers on this node by name. An empty name selects the main
+/// container.
+fn find_container(
+    agent: &AgentService,
+    id: &InstanceId,
+    name: &str,
+) -> Result<InstanceContainer, Status> {
     if name.is_empty() {
         return Ok(InstanceContainer::main(id));
     }

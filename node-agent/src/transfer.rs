@@ -9,10 +9,11 @@
 //!
 //! A pre-restore's pages take the [`page_stream`] instead.
 //!
-//! All queues are bounded and no message carries more than [`CHUNK_BYTES`] of payload, so a slow target
-//! applies backpressure to the source through HTTP/2 flow control. A source buffers at most [`ENCODER_QUEUE_CAPACITY`] +
-//! [`STREAM_QUEUE_CAPACITY`] chunks (8 MiB) per connection. A target buffers at most [`STORE_QUEUE_CAPACITY`] chunks, plus
-//! [`ARCHIVE_QUEUE_CAPACITY`] per open archive, plus the stream's window.
+//! All queues are bounded and no message carries more than [`CHUNK_BYTES`] of payload, so a slow
+//! target applies backpressure to the source through HTTP/2 flow control. A source buffers at most
+//! [`ENCODER_QUEUE_CAPACITY`] + [`STREAM_QUEUE_CAPACITY`] chunks (8 MiB) per connection. A target
+//! buffers at most [`STORE_QUEUE_CAPACITY`] chunks, plus [`ARCHIVE_QUEUE_CAPACITY`] per open
+//! archive, plus the stream's window.
 
 mod archive;
 pub(crate) mod clock;
@@ -22,40 +23,40 @@ mod outbox;
 mod page_stream;
 mod progress;
 
+use anyhow::anyhow;
 pub(crate) use archive::{
     Archive, ArchivePart, ArchiveReader, ArchiveWriter, METADATA_ARCHIVE, PAGE_CACHE_BYTES_MAX,
     PRE_RESTORE_ARCHIVE, PageCache, SidecarMetadata, TaskMetadata, TreeChecksums,
 };
 pub(crate) use coding::{Pages, decode, decompress, encode, ranges, runs};
+use dray_agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 pub(crate) use memfds::{announce_memfd, announced_memfd};
 pub(crate) use outbox::{Outbox, OutboxItem, Pacer, payload};
 pub(crate) use page_stream::{PageStreamReader, PageStreamWriter, STALL_TIMEOUT};
 pub(crate) use progress::{LiveProgress, Transfers};
-
-use anyhow::anyhow;
-use dray_agent_core::versions::{TRANSFER_PROTOCOL, VersionRange};
 use tonic::{Code, Status};
 
 /// Maximum payload size of one message of a migration stream, in bytes.
 pub(crate) const CHUNK_BYTES: usize = 1 << 20;
-/// Capacity, in items, of the queue in front of the thread that compresses and encodes a migration's outgoing
-/// data. With a longer queue, the data leaves the CPU's cache before it is sent.
+/// Capacity, in items, of the queue in front of the thread that compresses and encodes a
+/// migration's outgoing data. With a longer queue, the data leaves the CPU's cache before it is
+/// sent.
 pub(crate) const ENCODER_QUEUE_CAPACITY: usize = 4;
 /// Capacity, in messages, of the queue between a migration's encoder thread and its gRPC stream.
 pub(crate) const STREAM_QUEUE_CAPACITY: usize = 4;
-/// Capacity, in messages, of the queue in front of the thread that stores received memory pages on a
-/// migration's target.
+/// Capacity, in messages, of the queue in front of the thread that stores received memory pages on
+/// a migration's target.
 pub(crate) const STORE_QUEUE_CAPACITY: usize = 8;
-/// Capacity, in chunks, of the queue in front of each thread that unpacks a received file tree or volume on a
-/// migration's target.
+/// Capacity, in chunks, of the queue in front of each thread that unpacks a received file tree or
+/// volume on a migration's target.
 pub(crate) const ARCHIVE_QUEUE_CAPACITY: usize = 8;
 
-/// Number of low bits that hold the PID in a process number, which combines a container index with a PID
-/// within that container. Kernel PIDs have at most 22 bits.
+/// Number of low bits that hold the PID in a process number, which combines a container index with
+/// a PID within that container. Kernel PIDs have at most 22 bits.
 const PID_BITS: u32 = 24;
 
-/// Combines a container index and a PID within that container into the process number that identifies a
-/// process in migration messages. For the main container, this equals the PID.
+/// Combines a container index and a PID within that container into the process number that
+/// identifies a process in migration messages. For the main container, this equals the PID.
 pub(crate) fn process_number(container: u32, pid: u32) -> u32 {
     container << PID_BITS | pid
 }
@@ -68,7 +69,8 @@ pub(crate) fn container_and_pid(process: u32) -> (u32, u32) {
 /// Why memory pages could not be transferred by post-copy.
 #[derive(Debug)]
 pub(crate) enum PostcopyError {
-    /// The memory pages no longer exist anywhere. The migration's target responds by killing the task.
+    /// The memory pages no longer exist anywhere. The migration's target responds by killing the
+    /// task.
     Lost(String),
     /// A transient failure; the migration's target may request the pages again.
     Transient(anyhow::Error),
@@ -98,8 +100,11 @@ impl PostcopyError {
     }
 }
 
-/// Returns the range of versions of the node-to-node migration protocol (the transfer protocol) that this
-/// agent supports.
+/// Returns the range of versions of the node-to-node migration protocol (the transfer protocol)
+/// that this agent supports.
 pub(crate) fn versions() -> VersionRange {
-    VersionRange { oldest: TRANSFER_PROTOCOL, newest: dray_proto::version::newest(TRANSFER_PROTOCOL) }
+    VersionRange {
+        oldest: TRANSFER_PROTOCOL,
+        newest: dray_proto::version::newest(TRANSFER_PROTOCOL),
+    }
 }

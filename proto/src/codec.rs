@@ -6,8 +6,8 @@ use prost::Message;
 use tonic::codec::BufferSettings;
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
-/// The initial size of a call's two buffers, which grow as needed. Most messages are small, and with tonic's 8 KiB,
-/// the sessions of 1,000 nodes would take 16 MiB.
+/// The initial size of a call's two buffers, which grow as needed. Most messages are small, and
+/// with tonic's 8 KiB, the sessions of 1,000 nodes would take 16 MiB.
 const BUFFER_BYTES: usize = 1024;
 /// How much of a stream is encoded at once. This is tonic's default.
 const YIELD_BYTES: usize = 32 << 10;

@@ -1,7 +1,7 @@
 //! Conversions between protobuf messages and model types.
 //!
-//! Converting from model to wire is infallible and uses `From`. Converting from wire to model validates every
-//! field and uses `TryFrom`, whose error names the invalid field.
+//! Converting from model to wire is infallible and uses `From`. Converting from wire to model
+//! validates every field and uses `TryFrom`, whose error names the invalid field.
 
 mod agent;
 mod checkpoint;
@@ -11,21 +11,20 @@ mod migration;
 mod resources;
 mod usage;
 
-pub use checkpoint::subject_from_json;
+use std::fmt::Display;
+use std::str::FromStr;
 
+use bytes::Bytes;
+pub use checkpoint::subject_from_json;
+use dray_model::validate::Violation;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 pub use usage::{
     histories_from_wire, histories_to_wire, report_from_wire, report_with_histories, usage_sample,
 };
 
-use bytes::Bytes;
-use dray_model::validate::Violation;
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use std::fmt::Display;
-use std::str::FromStr;
-
-/// Implements the conversions between a model struct and the protobuf message of the same name, if both have
-/// exactly the listed fields.
+/// Implements the conversions between a model struct and the protobuf message of the same name, if
+/// both have exactly the listed fields.
 macro_rules! same_fields {
     ($name:ident { $($field:ident),+ }) => {
         impl From<$name> for wire::$name {
@@ -54,11 +53,14 @@ pub struct ValidationError {
 impl ValidationError {
     /// Creates a validation error for a single field.
     pub fn field(field: impl Into<String>, problem: impl Into<String>) -> ValidationError {
-        ValidationError { violations: vec![Violation { field: field.into(), problem: problem.into() }] }
+        ValidationError {
+            violations: vec![Violation { field: field.into(), problem: problem.into() }],
+        }
     }
 }
 
-/// Encodes a part of the model for a daemon, in the JSON that the Raft log and the agent's files use too.
+/// Encodes a part of the model for a daemon, in the JSON that the Raft log and the agent's files
+/// use too.
 pub fn to_json(value: &impl Serialize) -> Bytes {
     // The model has no map with keys that aren't strings, so this can't fail.
     serde_json::to_vec(value).unwrap_or_default().into()
@@ -83,7 +85,10 @@ fn parsed<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<T, Valida
 }
 
 /// Parses an optional string field. An empty string becomes `None`.
-fn optional<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<Option<T>, ValidationError> {
+fn optional<T: FromStr<Err: Display>>(
+    text: &str,
+    field: &str,
+) -> Result<Option<T>, ValidationError> {
     if text.is_empty() { Ok(None) } else { parsed(text, field).map(Some) }
 }
 
@@ -93,7 +98,9 @@ fn if_set<T: Default + PartialEq>(value: T) -> Option<T> {
 }
 
 /// Converts each message of a repeated field.
-fn each<W, M: TryFrom<W, Error = ValidationError>>(list: Vec<W>) -> Result<Vec<M>, ValidationError> {
+fn each<W, M: TryFrom<W, Error = ValidationError>>(
+    list: Vec<W>,
+) -> Result<Vec<M>, ValidationError> {
     list.into_iter().map(M::try_from).collect()
 }
 

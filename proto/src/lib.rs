@@ -1,7 +1,9 @@
 //! Dray's gRPC API.
 //!
-//! - [`v1`] is the public API, and [`internal`] is what only daemons say to each other. Both are generated.
-//! - [`convert`] converts between wire and model types, except for manifests, which `dray-api` converts.
+//! - [`v1`] is the public API, and [`internal`] is what only daemons say to each other. Both are
+//!   generated.
+//! - [`convert`] converts between wire and model types, except for manifests, which `dray-api`
+//!   converts.
 //! - [`time`] converts timestamps and durations.
 //! - [`status`] has the reasons and details of errors.
 
@@ -20,8 +22,10 @@ include!(concat!(env!("OUT_DIR"), "/kinds.rs"));
 
 /// The encoded file descriptors of the public API, without comments.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors"));
-/// The encoded file descriptors of the public API with their comments, for gRPC reflection and the schemas.
-pub const COMMENTED_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/commented.descriptors"));
+/// The encoded file descriptors of the public API with their comments, for gRPC reflection and the
+/// schemas.
+pub const COMMENTED_DESCRIPTORS: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/commented.descriptors"));
 
 /// Implements `Debug` without any field, so that passwords and secret values never appear in logs.
 macro_rules! opaque_debug {

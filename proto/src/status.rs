@@ -1,16 +1,17 @@
-//! gRPC errors with the standard details: a `google.rpc.Status` that holds an `ErrorInfo`, and a `BadRequest`
-//! if fields are invalid (<https://google.aip.dev/193>).
+//! gRPC errors with the standard details: a `google.rpc.Status` that holds an `ErrorInfo`, and a
+//! `BadRequest` if fields are invalid (<https://google.aip.dev/193>).
 
 mod reason;
 
-pub use reason::Reason;
+use std::collections::HashMap;
 
-use crate::convert::ValidationError;
 use dray_model::event::shorten;
 use dray_model::validate::Violation;
-use std::collections::HashMap;
+pub use reason::Reason;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
+
+use crate::convert::ValidationError;
 
 /// The `domain` of every `ErrorInfo`.
 pub const DOMAIN: &str = "dray";
@@ -18,8 +19,9 @@ pub const DOMAIN: &str = "dray";
 /// The metadata key in which a follower returns the leader's address.
 pub const LEADER_KEY: &str = "dray-leader";
 
-/// Maximum size of an error's message. An error travels in HTTP/2 trailers, and gRPC's C library, which Python
-/// uses, drops trailers of more than 8 KiB. The message is sent twice, and the details are in base64.
+/// Maximum size of an error's message. An error travels in HTTP/2 trailers, and gRPC's C library,
+/// which Python uses, drops trailers of more than 8 KiB. The message is sent twice, and the details
+/// are in base64.
 const MESSAGE_BYTES_MAX: usize = 1200;
 /// Maximum total size of an error's field violations. Further ones are omitted.
 const VIOLATIONS_BYTES_MAX: usize = 2400;
@@ -102,14 +104,14 @@ pub fn cause(status: &Status) -> String {
     root_cause(status).unwrap_or_else(|| status.message().into())
 }
 
-/// Whether a [`cause`] says that one side of a TLS handshake has refused the other's certificate. The layers between TLS
-/// and gRPC keep only the text.
+/// Whether a [`cause`] says that one side of a TLS handshake has refused the other's certificate.
+/// The layers between TLS and gRPC keep only the text.
 pub fn is_distrust(cause: &str) -> bool {
     ["received fatal alert", "invalid peer certificate"].iter().any(|text| cause.contains(text))
 }
 
-/// The error message for a failed call to an agent. Transport failures get a clearer message than the HTTP/2
-/// error alone.
+/// The error message for a failed call to an agent. Transport failures get a clearer message than
+/// the HTTP/2 error alone.
 pub fn agent_error_message(status: &Status) -> String {
     match root_cause(status) {
         Some(cause) => format!("the node's agent has exited or is unreachable ({cause})"),
@@ -119,8 +121,9 @@ pub fn agent_error_message(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use prost::Message;
+
+    use super::*;
 
     #[test]
     fn details_round_trip() {
@@ -134,9 +137,13 @@ mod tests {
     /// Python's `grpc_status` raises an exception if the code or the message differ.
     #[test]
     fn details_repeat_code_and_message() {
-        let status = with_message(&Reason::NotFound.status("no such task"), "node-1: no such task".into());
+        let status =
+            with_message(&Reason::NotFound.status("no such task"), "node-1: no such task".into());
         let details = tonic_types::Status::decode(status.details()).unwrap();
-        assert_eq!((details.code, details.message.as_str()), (status.code() as i32, status.message()));
+        assert_eq!(
+            (details.code, details.message.as_str()),
+            (status.code() as i32, status.message())
+        );
         assert_eq!(Reason::of(&status), Some(Reason::NotFound));
     }
 

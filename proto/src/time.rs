@@ -1,5 +1,6 @@
-//! Converts between the model's times, which are numbers, and protobuf's `Timestamp` and `Duration`. Zero stands
-//! for a field that is not set. Negative values become zero, and huge ones saturate.
+//! Converts between the model's times, which are numbers, and protobuf's `Timestamp` and
+//! `Duration`. Zero stands for a field that is not set. Negative values become zero, and huge ones
+//! saturate.
 
 use prost_types::{Duration, Timestamp};
 

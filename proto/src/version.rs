@@ -1,27 +1,29 @@
 //! The protocol versions that this release supports.
 //!
-//! Until Dray 1.0 there is one version of each protocol. So that rolling upgrades stay tested, a daemon can simulate the next
-//! release: see [`simulates_next`].
+//! Until Dray 1.0 there is one version of each protocol. So that rolling upgrades stay tested, a
+//! daemon can simulate the next release: see [`simulates_next`].
 
 use std::sync::LazyLock;
 
 /// The version of the protocol between agents and schedulers.
 pub const AGENT_PROTOCOL: u32 = 1;
 
-/// The environment variable, and its only effective value, that make a daemon simulate the next release.
+/// The environment variable, and its only effective value, that make a daemon simulate the next
+/// release.
 pub const SIMULATE_NEXT: (&str, &str) = ("DRAY_TEST_NEXT_VERSION", "this-cluster-is-disposable");
 
-/// Whether this daemon simulates the next release, to test rolling upgrades: it then also supports the next
-/// cluster version and the next version of each protocol. Once all daemons of a cluster do so, the cluster
-/// version is raised, and the cluster rejects every real release.
+/// Whether this daemon simulates the next release, to test rolling upgrades: it then also supports
+/// the next cluster version and the next version of each protocol. Once all daemons of a cluster do
+/// so, the cluster version is raised, and the cluster rejects every real release.
 pub fn simulates_next() -> bool {
-    static IS_SET: LazyLock<bool> =
-        LazyLock::new(|| std::env::var_os(SIMULATE_NEXT.0).is_some_and(|value| value == SIMULATE_NEXT.1));
+    static IS_SET: LazyLock<bool> = LazyLock::new(|| {
+        std::env::var_os(SIMULATE_NEXT.0).is_some_and(|value| value == SIMULATE_NEXT.1)
+    });
     *IS_SET
 }
 
-/// The newest protocol version that this daemon supports: `released`, or one more if it simulates the next
-/// release for upgrade tests.
+/// The newest protocol version that this daemon supports: `released`, or one more if it simulates
+/// the next release for upgrade tests.
 pub fn newest(released: u32) -> u32 {
     released + u32::from(simulates_next())
 }

@@ -1,8 +1,10 @@
 //! The user-facing gRPC API. Each service validates the request, reads or proposes to Raft through
-//! [`Cluster`], and converts the cluster state to API messages. Services make no scheduling decisions.
+//! [`Cluster`], and converts the cluster state to API messages. Services make no scheduling
+//! decisions.
 //!
-//! Each kind of object has one file with its service and its implementation of `kind::Kind`. To add a kind, add
-//! a file and register the service in [`Api::add_to`]. REST calls arrive here as gRPC calls.
+//! Each kind of object has one file with its service and its implementation of `kind::Kind`. To add
+//! a kind, add a file and register the service in [`Api::add_to`]. REST calls arrive here as gRPC
+//! calls.
 
 mod access;
 mod agents;
@@ -46,7 +48,22 @@ mod watch;
 mod workloads;
 mod write;
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use access::PerUser;
+use dray_pki::tls::Credentials;
+use dray_proto::internal::access_service_server::AccessServiceServer;
+use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
+use dray_proto::internal::shutdown_service_server::ShutdownServiceServer;
+use dray_proto::v1 as wire;
+use dray_scheduler_core::State;
 pub use pulls::ImagePuller;
+use pulls::PullTurns;
+use tonic::Status;
+use tonic::service::RoutesBuilder;
+use tonic::service::interceptor::InterceptedService;
+use write::WriteOptions;
 
 use crate::access::audit::AuditLog;
 use crate::access::auth::nodes_only;
@@ -55,20 +72,6 @@ use crate::access::share::Turn;
 use crate::cluster::Cluster;
 use crate::nodes::agents::AgentChannels;
 use crate::nodes::transfers::ProgressTracker;
-use access::PerUser;
-use dray_pki::tls::Credentials;
-use dray_proto::internal::access_service_server::AccessServiceServer;
-use dray_proto::internal::node_secret_service_server::NodeSecretServiceServer;
-use dray_proto::internal::shutdown_service_server::ShutdownServiceServer;
-use dray_proto::v1 as wire;
-use dray_scheduler_core::State;
-use pulls::PullTurns;
-use std::sync::Arc;
-use std::time::Duration;
-use tonic::Status;
-use tonic::service::RoutesBuilder;
-use tonic::service::interceptor::InterceptedService;
-use write::WriteOptions;
 
 /// Maximum size of an API request: the largest manifests, and the fields around them.
 pub const REQUEST_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX + SHORT_REQUEST_BYTES_MAX;
@@ -105,8 +108,9 @@ impl Api {
         }
     }
 
-    /// Registers all API services. Only users may call them, except `NodeSecretService`, `AccessService` and
-    /// `ShutdownService`, which are for nodes, and `JoinService`, which is for new machines.
+    /// Registers all API services. Only users may call them, except `NodeSecretService`,
+    /// `AccessService` and `ShutdownService`, which are for nodes, and `JoinService`, which is for
+    /// new machines.
     pub fn add_to(&self, routes: &mut RoutesBuilder) {
         macro_rules! add {
             ($($module:ident::$server:ident),+) => {$(
@@ -138,26 +142,27 @@ impl Api {
             volume_service_server::VolumeServiceServer,
             workload_service_server::WorkloadServiceServer
         );
-        let secrets =
-            NodeSecretServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
+        let secrets = NodeSecretServiceServer::new(self.clone())
+            .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(secrets, nodes_only));
-        let access =
-            AccessServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
+        let access = AccessServiceServer::new(self.clone())
+            .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(access, nodes_only));
-        let shutdown =
-            ShutdownServiceServer::new(self.clone()).max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
+        let shutdown = ShutdownServiceServer::new(self.clone())
+            .max_decoding_message_size(SHORT_REQUEST_BYTES_MAX);
         routes.add_service(InterceptedService::new(shutdown, nodes_only));
         routes.add_service(join::server(self.clone()));
     }
 
-    /// Returns the cluster state with all writes that were acknowledged before the call. Copies no table.
+    /// Returns the cluster state with all writes that were acknowledged before the call. Copies no
+    /// table.
     async fn snapshot(&self) -> Result<State, Status> {
         self.read_barrier().await?;
         Ok(self.stale_snapshot())
     }
 
-    /// Waits until this scheduler has all writes that were acknowledged before the call, and checks that none of
-    /// them has revoked the caller's access.
+    /// Waits until this scheduler has all writes that were acknowledged before the call, and checks
+    /// that none of them has revoked the caller's access.
     async fn read_barrier(&self) -> Result<(), Status> {
         self.cluster.read_barrier().await?;
         self.caller.iter().try_for_each(|caller| caller.confirm())
@@ -173,7 +178,8 @@ impl Api {
         Ok(read(&self.snapshot().await?))
     }
 
-    /// Fails if this scheduler has lost its leader for good, so that a long call doesn't serve a stale state.
+    /// Fails if this scheduler has lost its leader for good, so that a long call doesn't serve a
+    /// stale state.
     async fn require_leader(&self) -> Result<(), Status> {
         if self.cluster.is_cut_off() {
             self.cluster.read_barrier().await?;
@@ -193,7 +199,8 @@ impl Api {
         }
     }
 
-    /// Runs `work` in the caller's turn. Unless it is known to be short, it gets a thread, so that it stalls no other call.
+    /// Runs `work` in the caller's turn. Unless it is known to be short, it gets a thread, so that
+    /// it stalls no other call.
     async fn compute<T: Send + 'static>(
         &self,
         input_bytes: u64,

@@ -1,5 +1,19 @@
 //! Startup, wiring and graceful shutdown of the scheduler daemon.
 
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use dray_pki::tls::Credentials;
+use dray_scheduler_core::{RaftReplica, consensus};
+use tokio::runtime::Handle;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
 use crate::access::audit::AuditLog;
 use crate::api::Api;
 use crate::cluster::vault::Vault;
@@ -21,30 +35,18 @@ use crate::raft::log::RaftLog;
 use crate::raft::peers::Peers;
 use crate::server::Services;
 use crate::telemetry::raft_logger;
-use anyhow::{Context, Result, anyhow};
-use dray_pki::tls::Credentials;
-use dray_scheduler_core::{RaftReplica, consensus};
-use std::time::Duration;
-use tokio::runtime::Handle;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
 
-/// Number of Raft log entries retained from before the latest Raft snapshot, so that slightly lagging
-/// followers can catch up.
+/// Number of Raft log entries retained from before the latest Raft snapshot, so that slightly
+/// lagging followers can catch up.
 const TRAILING_LOG_ENTRIES: u64 = 2_000;
-/// Interval between checks that all schedulers have the same cluster state, if the state has changed. Each
-/// check takes a Raft snapshot.
+/// Interval between checks that all schedulers have the same cluster state, if the state has
+/// changed. Each check takes a Raft snapshot.
 const COMPARE_INTERVAL_MS: u64 = 60_000;
 /// How long a graceful shutdown waits for a leadership transfer, and then for in-flight RPCs.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// Runs the scheduler until SIGTERM or SIGINT. `raft_runtime` serves only the other schedulers, so Raft
-/// heartbeats never queue behind requests from nodes.
+/// Runs the scheduler until SIGTERM or SIGINT. `raft_runtime` serves only the other schedulers, so
+/// Raft heartbeats never queue behind requests from nodes.
 ///
 /// # Errors
 /// Fails if the scheduler can't start, or if the Raft replica fails.
@@ -63,7 +65,8 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     let transfers = ProgressTracker::default();
     let endpoints = EndpointsService::new(cluster.clone());
     let agents = AgentChannels::new(credentials.clone());
-    let audit = AuditLog::start(&config.data_dir).context("failed to start the audit log's thread")?;
+    let audit =
+        AuditLog::start(&config.data_dir).context("failed to start the audit log's thread")?;
     let api = Api::new(cluster.clone(), credentials.clone(), transfers.clone(), audit.clone());
     let pull = api.clone().puller();
     let services = Services {
@@ -90,9 +93,15 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
     background.spawn(endpoints.run());
     background.spawn(health::report(cluster.clone(), services.health.clone()));
     background.spawn(
-        MaintenanceController { cluster: cluster.clone(), api: api.clone(), agents: agents.clone() }.run(),
+        MaintenanceController {
+            cluster: cluster.clone(),
+            api: api.clone(),
+            agents: agents.clone(),
+        }
+        .run(),
     );
-    background.spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
+    background
+        .spawn(Backups { cluster: cluster.clone(), api, dirs: config.backup_dirs.clone() }.run());
     background.spawn(IngressController { cluster: cluster.clone(), agents: agents.clone() }.run());
     background.spawn(state_backup::run(
         cluster.clone(),
@@ -100,7 +109,9 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         config.data_dir.clone(),
     ));
     let planning = config.planning();
-    background.spawn(Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run());
+    background.spawn(
+        Leader { cluster: cluster.clone(), sessions, transfers, agents, planning, pull }.run(),
+    );
     tracing::info!(id = config.id, listen = %config.listen, "serving");
     let ended = tokio::select! {
         ended = wait_for_shutdown(failure) => ended,
@@ -111,8 +122,8 @@ pub async fn run(config: Config, raft_runtime: &Handle) -> Result<()> {
         transfer_leadership(&cluster).await;
     }
     stop.cancel();
-    // Streams don't end on their own, so shutdown doesn't wait for them. Agent sessions do end: the leader
-    // loop redirects the agents before it is aborted.
+    // Streams don't end on their own, so shutdown doesn't wait for them. Agent sessions do end: the
+    // leader loop redirects the agents before it is aborted.
     let _ = timeout(SHUTDOWN_GRACE, futures::future::join(tcp, unix)).await;
     background.abort_all();
     ended
@@ -131,7 +142,8 @@ async fn start_replica(
     config: &Config,
     peers: Peers,
 ) -> Result<(host::RaftHandle, oneshot::Receiver<HostError>)> {
-    let (log, recovered) = RaftLog::open(&config.data_dir).context("failed to open the Raft log")?;
+    let (log, recovered) =
+        RaftLog::open(&config.data_dir).context("failed to open the Raft log")?;
     let nonce = ring::rand::generate(&ring::rand::SystemRandom::new())
         .ok()
         .context("failed to generate a random nonce")?;
@@ -169,8 +181,10 @@ fn replica_error(received: Result<HostError, oneshot::error::RecvError>) -> anyh
 }
 
 async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> {
-    let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
+    let mut terminate =
+        signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
+    let mut interrupt =
+        signal(SignalKind::interrupt()).context("failed to install the SIGINT handler")?;
     tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
@@ -181,12 +195,15 @@ async fn wait_for_shutdown(failure: oneshot::Receiver<HostError>) -> Result<()> 
 /// Transfers Raft leadership to another scheduler, if this scheduler is the leader.
 async fn transfer_leadership(cluster: &Cluster) {
     let mut raft_status = cluster.handle().subscribe_status();
-    let others: Vec<u64> = cluster.peers().members().voters().filter(|id| *id != cluster.id()).collect();
+    let others: Vec<u64> =
+        cluster.peers().members().voters().filter(|id| *id != cluster.id()).collect();
     for other in others {
         if raft_status.borrow().leader != Some(cluster.id()) {
             return;
         }
         cluster.handle().transfer_leader(other).await;
-        let _ = timeout(SHUTDOWN_GRACE, raft_status.wait_for(|now| now.leader != Some(cluster.id()))).await;
+        let _ =
+            timeout(SHUTDOWN_GRACE, raft_status.wait_for(|now| now.leader != Some(cluster.id())))
+                .await;
     }
 }

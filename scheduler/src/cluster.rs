@@ -1,8 +1,8 @@
-//! Reads and writes the replicated cluster state from any scheduler. Operations that need the Raft leader are
-//! forwarded to it, and retried where that is safe.
+//! Reads and writes the replicated cluster state from any scheduler. Operations that need the Raft
+//! leader are forwarded to it, and retried where that is safe.
 //!
-//! A write rejected by a non-leader was never proposed, so it is always retried. A write with an unknown
-//! outcome is retried too, because its request ID deduplicates it.
+//! A write rejected by a non-leader was never proposed, so it is always retried. A write with an
+//! unknown outcome is retried too, because its request ID deduplicates it.
 
 pub mod health;
 pub mod membership;
@@ -10,12 +10,12 @@ pub mod state_backup;
 pub mod trust;
 pub mod vault;
 
-use crate::cluster::vault::Vault;
-use crate::config::{Config, Timing};
-use crate::raft::error::{ProposeError, ReadError};
-use crate::raft::host::RaftHandle;
-use crate::raft::peers::Peers;
-use crate::raft::submit::{ATTEMPT_TIMEOUT, Submitter};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 use dray_model::{LogMismatch, NodeName};
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{RaftStatusRequest, VoterStatus};
@@ -25,18 +25,21 @@ use dray_scheduler_core::load::Metrics;
 use dray_scheduler_core::{ClusterVersion, Command, Op, Reply, State};
 use futures::future::join_all;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::cluster::vault::Vault;
+use crate::config::{Config, Timing};
+use crate::raft::error::{ProposeError, ReadError};
+use crate::raft::host::RaftHandle;
+use crate::raft::peers::Peers;
+use crate::raft::submit::{ATTEMPT_TIMEOUT, Submitter};
+
 /// How long a read or write of the cluster state is retried while no Raft leader serves it.
 const LEADER_RETRY_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a read is retried once the leader has been missing for longer. Another scheduler may have one.
+/// How long a read is retried once the leader has been missing for longer. Another scheduler may
+/// have one.
 const OUTAGE_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a scheduler checks that it is up to date, unless reads do so.
 pub const FRESHNESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,8 +50,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Delay between attempts to reach the Raft leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How long a node whose agent this scheduler rejected stays listed in the scheduler's status. A running
-/// agent retries much sooner, which renews the entry.
+/// How long a node whose agent this scheduler rejected stays listed in the scheduler's status. A
+/// running agent retries much sooner, which renews the entry.
 const REJECTED_NODE_TTL: Duration = Duration::from_secs(20);
 
 /// The result of a gRPC call.
@@ -72,7 +75,8 @@ pub struct Cluster {
     certificate_lifetime: Duration,
     cpu_baseline: Option<dray_model::CpuBaseline>,
     vault: Vault,
-    /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across restarts.
+    /// Counter for request IDs. Seeded with the start time, so that IDs stay unique across
+    /// restarts.
     serial: Arc<AtomicU64>,
     /// When and why this scheduler last rejected each node's agent.
     refused: Arc<Mutex<BTreeMap<NodeName, (Instant, LogMismatch)>>>,
@@ -118,8 +122,8 @@ impl Cluster {
         &self.vault
     }
 
-    /// Runs a controller whenever this scheduler is the leader and has applied its predecessors' entries. Cancels it
-    /// when the leadership ends. Returns when the Raft replica stops.
+    /// Runs a controller whenever this scheduler is the leader and has applied its predecessors'
+    /// entries. Cancels it when the leadership ends. Returns when the Raft replica stops.
     pub async fn while_leading<F: Future<Output = ()>>(&self, lead: impl Fn() -> F) {
         let mut raft_status = self.handle().subscribe_status();
         while let Ok(term) = raft_status.wait_for(|now| now.is_leader).await.map(|now| now.term) {
@@ -155,8 +159,8 @@ impl Cluster {
         &self.handle
     }
 
-    /// Calls `read` with the cluster state, the resource usage metrics that this scheduler has collected, and
-    /// the leader's clock in milliseconds.
+    /// Calls `read` with the cluster state, the resource usage metrics that this scheduler has
+    /// collected, and the leader's clock in milliseconds.
     pub fn with_metrics<T>(&self, read: impl FnOnce(&State, &mut Metrics, u64) -> T) -> T {
         self.handle.view(|state| read(state, &mut self.metrics.lock(), self.handle.now_ms(state)))
     }
@@ -175,7 +179,8 @@ impl Cluster {
         &self.peers
     }
 
-    /// Returns the channel to scheduler `id`, or `None` if that is this scheduler or its address is unknown.
+    /// Returns the channel to scheduler `id`, or `None` if that is this scheduler or its address is
+    /// unknown.
     pub fn channel(&self, id: u64) -> Option<Channel> {
         if id == self.id { None } else { self.peers.channel(id) }
     }
@@ -222,7 +227,8 @@ impl Cluster {
         }
     }
 
-    /// Records why the last scheduled backup failed, for `cluster status`. An empty string clears the record.
+    /// Records why the last scheduled backup failed, for `cluster status`. An empty string clears
+    /// the record.
     pub fn record_backup_error(&self, error: String) {
         *self.backup_error.lock() = error;
     }
@@ -237,7 +243,11 @@ impl Cluster {
     }
 
     /// Records what another scheduler has said about itself.
-    pub fn record_announcement(&self, id: u64, RaftStatusRequest { cluster_id, address }: RaftStatusRequest) {
+    pub fn record_announcement(
+        &self,
+        id: u64,
+        RaftStatusRequest { cluster_id, address }: RaftStatusRequest,
+    ) {
         if cluster_id != self.cluster_id() {
             *self.other_cluster.lock() = Some(cluster_id);
         } else if let Ok(address) = address.parse() {
@@ -262,8 +272,8 @@ impl Cluster {
         self.handle.cluster_id().map(|id| id.to_string()).unwrap_or_default()
     }
 
-    /// Fetches the status of all members, marking those that don't respond as unreachable. A scheduler that belongs
-    /// to no cluster returns its own.
+    /// Fetches the status of all members, marking those that don't respond as unreachable. A
+    /// scheduler that belongs to no cluster returns its own.
     pub async fn statuses(&self) -> Vec<VoterStatus> {
         let members = self.peers.members();
         if members.current().is_empty() {
@@ -275,7 +285,8 @@ impl Cluster {
     async fn status_of(&self, id: u64) -> VoterStatus {
         let Some(channel) = self.channel(id) else { return self.local_status() };
         self.fetch_status(channel).await.unwrap_or_else(|_| {
-            let address = self.peers.address(id).map(|address| address.to_string()).unwrap_or_default();
+            let address =
+                self.peers.address(id).map(|address| address.to_string()).unwrap_or_default();
             VoterStatus { id, address, ..VoterStatus::default() }
         })
     }
@@ -285,19 +296,23 @@ impl Cluster {
     /// # Errors
     /// Fails if the scheduler refuses the call, or doesn't respond in time.
     pub async fn fetch_status(&self, channel: Channel) -> Result<VoterStatus, Status> {
-        let request = RaftStatusRequest { cluster_id: self.cluster_id(), address: self.address.to_string() };
-        let response = timeout(STATUS_TIMEOUT, RaftServiceClient::new(channel).raft_status(request)).await;
+        let request =
+            RaftStatusRequest { cluster_id: self.cluster_id(), address: self.address.to_string() };
+        let response =
+            timeout(STATUS_TIMEOUT, RaftServiceClient::new(channel).raft_status(request)).await;
         Ok(response.map_err(|_| Status::deadline_exceeded("timed out"))??.into_inner())
     }
 
-    /// Rejects an operation that needs a newer cluster version, naming the schedulers that block the upgrade.
+    /// Rejects an operation that needs a newer cluster version, naming the schedulers that block
+    /// the upgrade.
     async fn check_cluster_version(&self, op: &Op) -> Result<(), ProposeError> {
         let needs = op.min_version();
         let current = self.handle.view(State::cluster_version);
         if needs <= current {
             return Ok(());
         }
-        let behind = self.statuses().await.into_iter().filter_map(|one| upgrade_blocker(&one, needs));
+        let behind =
+            self.statuses().await.into_iter().filter_map(|one| upgrade_blocker(&one, needs));
         let behind = behind.collect::<Vec<_>>().join(", ");
         Err(ProposeError::ClusterVersionTooOld { needs, current, behind })
     }
@@ -307,8 +322,8 @@ impl Cluster {
         format!("scheduler-{}-{:x}", self.id, self.serial.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Proposes a write to Raft, forwarding it to the leader if necessary. On success, this scheduler has
-    /// also applied the write.
+    /// Proposes a write to Raft, forwarding it to the leader if necessary. On success, this
+    /// scheduler has also applied the write.
     ///
     /// # Errors
     /// [`ProposeError::Unknown`] means that the write may have been applied.
@@ -318,7 +333,8 @@ impl Cluster {
         request_id: String,
         by: Option<String>,
     ) -> Result<Reply, ProposeError> {
-        self.propose_command(Command { request_id: Some(request_id), by, ..Command::new(0, op) }).await
+        self.propose_command(Command { request_id: Some(request_id), by, ..Command::new(0, op) })
+            .await
     }
 
     /// Like [`Cluster::propose`]. The command must have a request ID, because it may be sent again.
@@ -330,7 +346,8 @@ impl Cluster {
         retry_proposal(deadline, || self.attempt(&command)).await
     }
 
-    /// Proposes a write to this scheduler's own Raft replica, without forwarding to the leader or retries.
+    /// Proposes a write to this scheduler's own Raft replica, without forwarding to the leader or
+    /// retries.
     ///
     /// # Errors
     /// Fails if this scheduler is not the leader, and otherwise like [`Cluster::propose`].
@@ -341,14 +358,15 @@ impl Cluster {
         }
     }
 
-    /// Proposes one of the leader's own operations like [`Cluster::propose_local`], and returns a refusal as
-    /// an error.
+    /// Proposes one of the leader's own operations like [`Cluster::propose_local`], and returns a
+    /// refusal as an error.
     pub async fn propose_as_leader(&self, op: Op) -> Result<Reply, ProposeError> {
         let applied = self.propose_local(Command::new(0, op)).await?;
         applied.result.map_err(|refusal| ProposeError::Refused(Box::new(refusal)))
     }
 
-    /// Returns the Raft read index: a reader that has applied it sees all previously acknowledged writes.
+    /// Returns the Raft read index: a reader that has applied it sees all previously acknowledged
+    /// writes.
     ///
     /// # Errors
     /// Fails if this scheduler is not the leader.
@@ -364,20 +382,22 @@ impl Cluster {
         applied.map(|()| reply).map_err(|_| ProposeError::Unknown)
     }
 
-    /// Returns the gRPC channel to the Raft leader, or `None` if the leader is this scheduler or unknown.
-    /// Callers then use the local Raft replica, which rejects the request unless it is the leader.
+    /// Returns the gRPC channel to the Raft leader, or `None` if the leader is this scheduler or
+    /// unknown. Callers then use the local Raft replica, which rejects the request unless it is the
+    /// leader.
     pub fn leader_channel(&self) -> Option<Channel> {
         self.channel(self.handle.status().leader?)
     }
 
-    /// A read barrier: waits until this scheduler has applied all writes that were acknowledged before the
-    /// call.
+    /// A read barrier: waits until this scheduler has applied all writes that were acknowledged
+    /// before the call.
     ///
     /// # Errors
     /// Fails if no leader confirms the read index in time.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         self.handle.cluster_id().ok_or(ReadError::Uninitialized)?;
-        let deadline = (self.current_at() + LEADER_RETRY_TIMEOUT).max(Instant::now() + OUTAGE_RETRY_TIMEOUT);
+        let deadline =
+            (self.current_at() + LEADER_RETRY_TIMEOUT).max(Instant::now() + OUTAGE_RETRY_TIMEOUT);
         while self.try_read_barrier().await.is_none() {
             if Instant::now() > deadline {
                 return Err(ReadError::NoLeader);
@@ -387,8 +407,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// When this scheduler last passed a read barrier. To know a leader isn't enough: behind a one-way
-    /// partition, a follower gets heartbeats but no entries.
+    /// When this scheduler last passed a read barrier. To know a leader isn't enough: behind a
+    /// one-way partition, a follower gets heartbeats but no entries.
     fn current_at(&self) -> Instant {
         *self.current_at.lock()
     }
@@ -408,7 +428,8 @@ impl Cluster {
         }
     }
 
-    /// Returns once this scheduler hasn't been known to be up to date for `limit`, counted from now at the earliest.
+    /// Returns once this scheduler hasn't been known to be up to date for `limit`, counted from now
+    /// at the earliest.
     pub async fn until_stale(self, limit: Duration) {
         let mut since = Instant::now();
         while since.elapsed() < limit {
@@ -426,8 +447,8 @@ impl Cluster {
     }
 }
 
-/// Repeats a Raft proposal until a leader answers it or `deadline` passes. Once an attempt's outcome is unknown,
-/// no later error may claim that nothing was changed.
+/// Repeats a Raft proposal until a leader answers it or `deadline` passes. Once an attempt's
+/// outcome is unknown, no later error may claim that nothing was changed.
 async fn retry_proposal<F: Future<Output = Result<Reply, ProposeError>>>(
     deadline: Instant,
     mut attempt: impl FnMut() -> F,
@@ -467,7 +488,8 @@ mod tests {
     async fn overload_does_not_hide_an_unknown_outcome() {
         let outcome = |first| {
             let mut first = Some(first);
-            let attempt = move || std::future::ready(Err(first.take().unwrap_or(ProposeError::Overloaded)));
+            let attempt =
+                move || std::future::ready(Err(first.take().unwrap_or(ProposeError::Overloaded)));
             retry_proposal(Instant::now() + 2 * RETRY_DELAY, attempt)
         };
         assert!(matches!(outcome(ProposeError::Unknown).await, Err(ProposeError::Unknown)));
@@ -487,7 +509,10 @@ mod tests {
             assert_eq!(upgrade_blocker(&status, ClusterVersion::TEST_NEXT).as_deref(), expected);
         };
         check(status(true, "0.2.0", 2), None);
-        check(status(true, "0.2.0", 1), Some("scheduler 2 (0.2.0) supports cluster versions up to 1"));
+        check(
+            status(true, "0.2.0", 1),
+            Some("scheduler 2 (0.2.0) supports cluster versions up to 1"),
+        );
         check(status(false, "", 0), Some("scheduler 2 is unreachable"));
     }
 }

@@ -1,4 +1,10 @@
-//! The scheduler's configuration file: schema, defaults and validation. The only I/O is reading that file.
+//! The scheduler's configuration file: schema, defaults and validation. The only I/O is reading
+//! that file.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use dray_model::{ClusterCidr, CpuBaseline, NodeName, installed};
@@ -7,10 +13,6 @@ use dray_scheduler_core::ClusterVersion;
 use dray_scheduler_core::trust::CERTIFICATE_LIFETIME_MAX_MS;
 use dray_scheduler_core::{liveness, plan};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// The validated configuration of one scheduler.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,9 +43,9 @@ pub struct Config {
     pub backup_dirs: Vec<PathBuf>,
     /// Scheduled backups of the cluster's state.
     pub state_backup: StateBackup,
-    /// The highest cluster version (version of the rules that all schedulers follow) that this scheduler
-    /// accepts. As long as one scheduler keeps the cluster version from being raised, all can still be rolled
-    /// back to the previous release.
+    /// The highest cluster version (version of the rules that all schedulers follow) that this
+    /// scheduler accepts. As long as one scheduler keeps the cluster version from being raised, all
+    /// can still be rolled back to the previous release.
     pub cluster_version_max: ClusterVersion,
 }
 
@@ -77,13 +79,13 @@ impl Default for StateBackup {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MigrationLimits {
-    /// Maximum number of concurrent migrations per node, inbound and outbound combined. Further migrations
-    /// are queued. A migration group counts as one.
+    /// Maximum number of concurrent migrations per node, inbound and outbound combined. Further
+    /// migrations are queued. A migration group counts as one.
     pub per_node: u32,
     /// Overrides of `per_node` for individual nodes.
     pub nodes: BTreeMap<NodeName, u32>,
-    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If unset,
-    /// only the per-node limits apply.
+    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If
+    /// unset, only the per-node limits apply.
     pub per_link: Option<u32>,
 }
 
@@ -114,14 +116,15 @@ impl MigrationLimits {
 pub struct Timing {
     /// Duration of a Raft tick, in milliseconds.
     pub tick_ms: u64,
-    /// Minimum Raft election timeout, in ticks. The actual timeout is randomized up to twice this value.
+    /// Minimum Raft election timeout, in ticks. The actual timeout is randomized up to twice this
+    /// value.
     pub election_ticks: usize,
     /// Interval between the Raft leader's heartbeats, in ticks.
     pub heartbeat_ticks: usize,
     /// Interval between an agent's heartbeats, in milliseconds.
     pub heartbeat_ms: u64,
-    /// Lease duration: how long a node agent may keep running tasks that could be restarted on another node,
-    /// counted from when it sent its last acknowledged heartbeat.
+    /// Lease duration: how long a node agent may keep running tasks that could be restarted on
+    /// another node, counted from when it sent its last acknowledged heartbeat.
     pub lease_ms: u64,
     /// Time without a heartbeat after which the leader declares a node lost.
     pub loss_ms: u64,
@@ -164,7 +167,10 @@ impl Timing {
                 "election_ticks: must be more than twice heartbeat_ticks",
             ),
             (self.heartbeat_ms >= 10, "heartbeat_ms: must be at least 10"),
-            (self.lease_ms >= 2 * self.heartbeat_ms, "lease_ms: must be at least twice heartbeat_ms"),
+            (
+                self.lease_ms >= 2 * self.heartbeat_ms,
+                "lease_ms: must be at least twice heartbeat_ms",
+            ),
             (
                 self.liveness().is_safe(),
                 "loss_ms: must exceed lease_ms by a quarter, otherwise a task could run twice",
@@ -213,19 +219,24 @@ impl Config {
     /// # Errors
     /// The error names the file and any invalid key.
     pub fn load(path: &Path) -> anyhow::Result<Config> {
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
-        let config = toml::from_str(&text).map_err(|error| error.to_string()).and_then(Config::from_file);
+        let text = std::fs::read_to_string(path)
+            .with_context(|| format!("failed to read {}", path.display()))?;
+        let config =
+            toml::from_str(&text).map_err(|error| error.to_string()).and_then(Config::from_file);
         config.map_err(|problem| anyhow!("{}: {problem}", path.display()))
     }
 
     fn from_file(file: ConfigFile) -> Result<Config, String> {
-        let path =
-            |key, given: Option<PathBuf>, default: &str| absolute(key, given.unwrap_or(default.into()));
+        let path = |key, given: Option<PathBuf>, default: &str| {
+            absolute(key, given.unwrap_or(default.into()))
+        };
         let data_dir = path("data_dir", file.data_dir, installed::SCHEDULER_DATA_DIR)?;
         let config = Config {
             id: file.id,
-            state_backup: StateBackup { dir: data_dir.join(&file.state_backup.dir), ..file.state_backup },
+            state_backup: StateBackup {
+                dir: data_dir.join(&file.state_backup.dir),
+                ..file.state_backup
+            },
             data_dir,
             listen: file.listen,
             advertise: file.advertise.unwrap_or(file.listen),
@@ -252,7 +263,8 @@ impl Config {
         let [shortest, longest] = lifetimes.map(Duration::from_millis);
         if !(shortest..=longest).contains(&config.certificate_lifetime) {
             return Err(
-                "certificate_lifetime: must be between three times timing.heartbeat_ms and 30 days".into()
+                "certificate_lifetime: must be between three times timing.heartbeat_ms and 30 days"
+                    .into(),
             );
         }
         if config.state_backup.interval < Duration::from_secs(1) {
@@ -296,7 +308,11 @@ fn max_cluster_version(configured: Option<u32>) -> Result<ClusterVersion, String
 }
 
 fn absolute(key: &str, path: PathBuf) -> Result<PathBuf, String> {
-    if path.is_absolute() { Ok(path) } else { Err(format!("{key}: {path:?} must be an absolute path")) }
+    if path.is_absolute() {
+        Ok(path)
+    } else {
+        Err(format!("{key}: {path:?} must be an absolute path"))
+    }
 }
 
 #[cfg(test)]
@@ -329,7 +345,10 @@ mod tests {
         let planning = config.planning();
         assert_eq!((planning.migrations_per_node, planning.node_migration_limits.len()), (4, 1));
         assert_eq!(planning.migrations_per_link, Some(3));
-        assert_eq!(check(&GOOD.replace("per_link = 3", "")).unwrap().planning().migrations_per_link, None);
+        assert_eq!(
+            check(&GOOD.replace("per_link = 3", "")).unwrap().planning().migrations_per_link,
+            None
+        );
     }
 
     #[test]

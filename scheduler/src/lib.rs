@@ -1,4 +1,5 @@
-//! The scheduler daemon. Runs the pure logic of `dray-scheduler-core` with a disk, a clock and the network.
+//! The scheduler daemon. Runs the pure logic of `dray-scheduler-core` with a disk, a clock and the
+//! network.
 //!
 //! ```text
 //! users              -> server -> api          -+

@@ -1,16 +1,18 @@
 //! Entry point of `dray-scheduler --config FILE`. The `config` module describes the file.
 
+use std::path::PathBuf;
+use std::process::ExitCode;
+
 use anyhow::Context as _;
 use clap::Parser;
 use dray_scheduler::app;
 use dray_scheduler::cluster::membership::Removed;
 use dray_scheduler::config::Config;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
-use std::path::PathBuf;
-use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
-/// glibc's allocator keeps what large requests have freed, in each of its arenas, and takes an eighth of a write's time.
+/// glibc's allocator keeps what large requests have freed, in each of its arenas, and takes an
+/// eighth of a write's time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -26,8 +28,8 @@ struct Args {
     check: bool,
 }
 
-/// Number of worker threads for Raft traffic between schedulers. One of them may be busy with a Raft
-/// snapshot.
+/// Number of worker threads for Raft traffic between schedulers. One of them may be busy with a
+/// Raft snapshot.
 const RAFT_THREADS: usize = 2;
 
 /// The exit code of a removed scheduler, which its systemd unit doesn't restart.

@@ -1,11 +1,12 @@
-//! `/metrics` and Prometheus' service discovery. Both work without a leader, from this scheduler's state.
+//! `/metrics` and Prometheus' service discovery. Both work without a leader, from this scheduler's
+//! state.
 
 mod cluster;
 mod targets;
 
-use crate::cluster::Cluster;
-use crate::cluster::state_backup;
-use crate::config::StateBackup;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
+
 use axum::Router;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
@@ -13,9 +14,11 @@ use axum::routing::{MethodRouter, get};
 use dray_pki::tls::Credentials;
 use dray_scheduler_core::State;
 use dray_telemetry::Scrape;
-use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 use tokio::sync::Mutex;
+
+use crate::cluster::Cluster;
+use crate::cluster::state_backup;
+use crate::config::StateBackup;
 
 /// Starts the paths of all routes.
 pub const PATH: &str = "/metrics";
@@ -32,20 +35,25 @@ impl Exporter {
     pub fn router(self) -> Router {
         let exporter = Arc::new(Mutex::new(self));
         // In a large cluster a response takes a while, so only one thread works on them.
-        let serve = |content_type: &'static str, render: fn(&Exporter, &State) -> String| -> MethodRouter {
-            let exporter = exporter.clone();
-            get(async move || {
-                let exporter = exporter.lock_owned().await;
-                let render = move || render(&exporter, &exporter.cluster.handle().view(State::clone));
-                let text = tokio::task::spawn_blocking(render).await;
-                text.map(|text| ([(CONTENT_TYPE, content_type)], text))
-                    .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
-            })
-        };
+        let serve =
+            |content_type: &'static str, render: fn(&Exporter, &State) -> String| -> MethodRouter {
+                let exporter = exporter.clone();
+                get(async move || {
+                    let exporter = exporter.lock_owned().await;
+                    let render =
+                        move || render(&exporter, &exporter.cluster.handle().view(State::clone));
+                    let text = tokio::task::spawn_blocking(render).await;
+                    text.map(|text| ([(CONTENT_TYPE, content_type)], text))
+                        .map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+                })
+            };
         let json = "application/json";
         Router::new()
             .route(PATH, serve(dray_telemetry::CONTENT_TYPE, Exporter::scrape))
-            .route("/metrics/targets/schedulers", serve(json, |_, state| targets::schedulers(state)))
+            .route(
+                "/metrics/targets/schedulers",
+                serve(json, |_, state| targets::schedulers(state)),
+            )
             .route("/metrics/targets/nodes", serve(json, |_, state| targets::nodes(state)))
             .route("/metrics/targets/workloads", serve(json, |_, state| targets::workloads(state)))
     }
@@ -56,7 +64,11 @@ impl Exporter {
         let status = raft.status();
         raft.instruments().clone().add_to(&mut scrape);
         scrape.add("dray_raft_is_leader", "Whether this scheduler is the leader", status.is_leader);
-        scrape.add("dray_raft_has_leader", "Whether this scheduler knows a leader", status.leader.is_some());
+        scrape.add(
+            "dray_raft_has_leader",
+            "Whether this scheduler knows a leader",
+            status.leader.is_some(),
+        );
         scrape.add("dray_raft_term", "The Raft term, which each election increments", status.term);
         scrape.add(
             "dray_raft_last_index",
@@ -64,7 +76,11 @@ impl Exporter {
             raft.last_entry().1,
         );
         scrape.add("dray_raft_applied_index", "Index of the last applied entry", state.applied());
-        scrape.add("dray_raft_voters", "Number of voting schedulers", state.members().voters().count());
+        scrape.add(
+            "dray_raft_voters",
+            "Number of voting schedulers",
+            state.members().voters().count(),
+        );
         scrape.add(
             "dray_cluster_on_hold",
             "Whether the cluster refuses changes",

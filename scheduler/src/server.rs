@@ -1,11 +1,33 @@
-//! The scheduler's listeners: TCP with TLS for all clients, and a Unix socket for the machine's root user. Both
-//! serve gRPC and REST. A client with neither a certificate nor a token gets only the health checks and the
-//! console's files, and may join.
+//! The scheduler's listeners: TCP with TLS for all clients, and a Unix socket for the machine's
+//! root user. Both serve gRPC and REST. A client with neither a certificate nor a token gets only
+//! the health checks and the console's files, and may join.
 
 mod connections;
 mod drain;
 mod gate;
 mod reflection;
+
+use std::fs::Permissions;
+use std::future::Future;
+use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use axum::Router;
+use axum::middleware::{from_fn, from_fn_with_state, map_request};
+use connections::{Connections, Origin};
+use dray_pki::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection};
+use dray_pki::tls::Credentials;
+use gate::Gate;
+use tokio::net::{TcpListener, TcpSocket, UnixListener};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tonic::service::interceptor::InterceptedService;
+use tonic::service::{Routes, RoutesBuilder};
+use tonic_health::pb::health_server::HealthServer;
+use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::access::audit::AuditLog;
 use crate::access::auth::nodes_only;
@@ -17,26 +39,6 @@ use crate::internal_api::schedulers::RaftService;
 use crate::internal_api::session::SessionService;
 use crate::nodes::session_registry::SessionRegistry;
 use crate::nodes::transfers::ProgressTracker;
-use anyhow::{Context, Result, bail};
-use axum::Router;
-use axum::middleware::{from_fn, from_fn_with_state, map_request};
-use connections::{Connections, Origin};
-use dray_pki::accept::{ACCEPT_RETRY_DELAY, AcceptQueues, AcceptedConnection};
-use dray_pki::tls::Credentials;
-use gate::Gate;
-use std::fs::Permissions;
-use std::future::Future;
-use std::net::SocketAddr;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use tokio::net::{TcpListener, TcpSocket, UnixListener};
-use tokio::runtime::Handle;
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
-use tonic::service::interceptor::InterceptedService;
-use tonic::service::{Routes, RoutesBuilder};
-use tonic_health::pb::health_server::HealthServer;
-use tonic_health::server::{HealthReporter, HealthService};
 
 /// Size of the TCP listen backlog.
 const LISTEN_BACKLOG: u32 = 4096;
@@ -61,8 +63,8 @@ pub struct Services {
 }
 
 impl Services {
-    /// Serves on TCP until `stop` is canceled. Other schedulers are served on `raft_runtime`, so they
-    /// don't queue behind thousands of nodes.
+    /// Serves on TCP until `stop` is canceled. Other schedulers are served on `raft_runtime`, so
+    /// they don't queue behind thousands of nodes.
     ///
     /// # Errors
     /// Fails if the address can't be bound.
@@ -75,7 +77,8 @@ impl Services {
         let (schedulers, from_schedulers) = mpsc::channel(1);
         let (others, from_others) = mpsc::channel(1);
         let queues = AcceptQueues { schedulers, nodes: others.clone(), others };
-        let listener = listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
+        let listener =
+            listen_on(listen).with_context(|| format!("failed to listen on {listen}"))?;
         let accepting = self.credentials.clone().accept(listener, queues);
         let mut builder = self.user_routes();
         let cluster = || self.cluster.clone();
@@ -88,7 +91,8 @@ impl Services {
         };
         builder.add_service(InterceptedService::new(sessions, nodes_only));
         builder.add_service(
-            RaftService { cluster: cluster(), transfers: transfers(), audit: self.audit.clone() }.server(),
+            RaftService { cluster: cluster(), transfers: transfers(), audit: self.audit.clone() }
+                .server(),
         );
         builder.add_service(InterceptedService::new(self.endpoints.server(), nodes_only));
         let router = self.router(builder);
@@ -96,7 +100,9 @@ impl Services {
             let router = router.clone();
             let mut connections = Connections::new(stop.clone());
             async move {
-                while let Some(Ok(stream)) = connections.until_stopped(accepted.recv()).await.flatten() {
+                while let Some(Ok(stream)) =
+                    connections.until_stopped(accepted.recv()).await.flatten()
+                {
                     // This fails only if the client has already disconnected.
                     let Ok(address) = stream.peer_addr() else { continue };
                     let origin = Origin::tls(address, stream.peer().clone());
@@ -150,7 +156,8 @@ impl Services {
         builder.add_service(health.max_decoding_message_size(SHORT_REQUEST_BYTES_MAX));
         let cluster = self.cluster.clone();
         let transfers = self.transfers.clone();
-        Api::new(cluster, self.credentials.clone(), transfers, self.audit.clone()).add_to(&mut builder);
+        Api::new(cluster, self.credentials.clone(), transfers, self.audit.clone())
+            .add_to(&mut builder);
         builder
     }
 
@@ -172,8 +179,8 @@ fn listen_on(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(LISTEN_BACKLOG)
 }
 
-/// Binds the Unix socket, replacing a stale one. The socket is created under a temporary name, so it never
-/// appears with the wrong permissions.
+/// Binds the Unix socket, replacing a stale one. The socket is created under a temporary name, so
+/// it never appears with the wrong permissions.
 fn bind(path: &Path) -> Result<UnixListener> {
     if std::os::unix::net::UnixStream::connect(path).is_ok() {
         bail!("socket {} is in use by another process", path.display());
@@ -184,8 +191,8 @@ fn bind(path: &Path) -> Result<UnixListener> {
     {
         return Err(error).with_context(|| format!("failed to remove {}", new.display()));
     }
-    let listener =
-        UnixListener::bind(&new).with_context(|| format!("failed to listen on {}", new.display()))?;
+    let listener = UnixListener::bind(&new)
+        .with_context(|| format!("failed to listen on {}", new.display()))?;
     std::fs::set_permissions(&new, Permissions::from_mode(0o600))
         .and_then(|()| std::fs::rename(&new, path))
         .with_context(|| format!("failed to create socket {}", path.display()))?;

@@ -5,7 +5,8 @@ pub mod instruments;
 use slog::{Drain, Filter, Logger, Record};
 use tracing_slog::TracingSlogDrain;
 
-/// Returns the slog logger for the `raft` crate. Filters by level, because the bridge to `tracing` doesn't.
+/// Returns the slog logger for the `raft` crate. Filters by level, because the bridge to `tracing`
+/// doesn't.
 pub fn raft_logger() -> Logger {
     Logger::root(Filter::new(TracingSlogDrain, is_enabled).fuse(), slog::o!())
 }

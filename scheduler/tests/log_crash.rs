@@ -1,17 +1,18 @@
-//! Crash test of the Raft log: kills a writer process with SIGKILL at random moments, then checks that the
-//! log opens and has every acknowledged entry.
+//! Crash test of the Raft log: kills a writer process with SIGKILL at random moments, then checks
+//! that the log opens and has every acknowledged entry.
 //!
 //! The writer is this same test binary, switched to write mode by an environment variable.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use dray_scheduler::raft::log::RaftLog;
-use dray_scheduler_core::consensus::{LogEntry, Persist};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+
+use dray_scheduler::raft::log::RaftLog;
+use dray_scheduler_core::consensus::{LogEntry, Persist};
 
 const DIRECTORY: &str = "DRAY_TEST_LOG_DIRECTORY";
 const CRASHES: u64 = 40;
@@ -43,7 +44,9 @@ fn check(directory: &Path) -> (RaftLog, u64) {
         assert!(*bytes == content(index), "entry {index} differs");
     }
     let next = first + held.entries.len() as u64;
-    assert!(held.hard_state.is_none_or(|commit| u64::from_le_bytes(commit.try_into().unwrap()) < next));
+    assert!(
+        held.hard_state.is_none_or(|commit| u64::from_le_bytes(commit.try_into().unwrap()) < next)
+    );
     (log, next)
 }
 
@@ -62,13 +65,18 @@ fn child() {
         next += batch;
         if next % COMPACTION_INTERVAL < batch {
             let snapshot = Some((next - 6).to_le_bytes().to_vec().into());
-            log.save(Persist { snapshot, entries: entries_in(next - 5..next), ..Persist::default() })
-                .unwrap();
+            log.save(Persist {
+                snapshot,
+                entries: entries_in(next - 5..next),
+                ..Persist::default()
+            })
+            .unwrap();
         }
     }
 }
 
-/// Runs a writer process for `after` and kills it. Returns the last index that the writer acknowledged.
+/// Runs a writer process for `after` and kills it. Returns the last index that the writer
+/// acknowledged.
 fn crash(directory: &Path, after: Duration) -> u64 {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["child", "--exact", "--nocapture"])
@@ -103,7 +111,10 @@ fn acknowledged_entries_survive_crashes() {
         let after = Duration::from_millis(10) + Duration::from_micros(random.hash_one(n) % 60_000);
         acknowledged = crash(directory.path(), after).max(acknowledged);
         let (_, next) = check(directory.path());
-        assert!(next > acknowledged, "crash {n} after {after:?}: {acknowledged} was durable, {next} is next");
+        assert!(
+            next > acknowledged,
+            "crash {n} after {after:?}: {acknowledged} was durable, {next} is next"
+        );
     }
     assert!(acknowledged > CRASHES, "the writers made too little progress: {acknowledged} entries");
 }

@@ -1,8 +1,8 @@
-//! Converts the YAML tree of the merged Compose files to Dray manifests. The `keys` module lists the known
-//! Compose keys; each other module converts one topic.
+//! Converts the YAML tree of the merged Compose files to Dray manifests. The `keys` module lists
+//! the known Compose keys; each other module converts one topic.
 //!
-//! Value ranges aren't validated here. The generated manifests go through normal manifest validation, and
-//! each field records its source location.
+//! Value ranges aren't validated here. The generated manifests go through normal manifest
+//! validation, and each field records its source location.
 
 mod build_context;
 mod container;
@@ -16,20 +16,22 @@ mod ports;
 mod services;
 mod units;
 
+use std::collections::BTreeMap;
+
+use groups::ServiceGroup;
+use objects::DataKind;
+use services::Service;
+
 use crate::node::{Node, Result, suggestion};
 use crate::read::{MergedProject, merge};
 use crate::report::Diagnostics;
 use crate::{DependencyCondition, ImageBuild, Manifest, PROJECT_LABEL, Project, Workload};
-use groups::ServiceGroup;
-use objects::DataKind;
-use services::Service;
-use std::collections::BTreeMap;
 
 /// Maximum length of the name of a cluster object, such as a workload, secret or config.
 const NAME_MAX: usize = 52;
 
-/// State shared by all Compose conversion steps: the merged Compose files, and the diagnostics, secrets,
-/// configs and image builds collected so far.
+/// State shared by all Compose conversion steps: the merged Compose files, and the diagnostics,
+/// secrets, configs and image builds collected so far.
 struct Context<'a> {
     merged: &'a MergedProject,
     report: &'a mut Diagnostics,
@@ -42,8 +44,13 @@ struct Context<'a> {
 type ConvertStep = fn(&mut Context<'_>, &Service<'_>, &mut Node) -> Result;
 
 pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Project {
-    let mut cx =
-        Context { merged, report, objects: BTreeMap::new(), external: Vec::new(), builds: Vec::new() };
+    let mut cx = Context {
+        merged,
+        report,
+        objects: BTreeMap::new(),
+        external: Vec::new(),
+        builds: Vec::new(),
+    };
     let converted = workloads(&mut cx);
     let (workloads, inactive) = cx.report.keep(converted).unwrap_or_default();
     let of = |wanted| {
@@ -72,7 +79,8 @@ pub(crate) fn project(merged: &MergedProject, report: &mut Diagnostics) -> Proje
     }
 }
 
-/// Returns the workloads to apply, and the names of the workloads that belong to inactive Compose profiles.
+/// Returns the workloads to apply, and the names of the workloads that belong to inactive Compose
+/// profiles.
 fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     keys::check_project(&cx.merged.root, cx.report)?;
     let services = services::all(cx)?;
@@ -93,8 +101,8 @@ fn workloads(cx: &mut Context<'_>) -> Result<(Vec<Workload>, Vec<String>)> {
     Ok((workloads, inactive))
 }
 
-/// Rejects two workloads with the same name or published port. The cluster would detect the conflict only
-/// after the first is applied.
+/// Rejects two workloads with the same name or published port. The cluster would detect the
+/// conflict only after the first is applied.
 fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
     let mut claims = Vec::new();
     for Workload { manifest, .. } in workloads {
@@ -102,7 +110,9 @@ fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
         let containers = manifest.0.items_at("spec.template.containers")?;
         for port in containers.iter().flat_map(|container| container.items_at("ports")).flatten() {
             let protocol = port.text_at("protocol")?.unwrap_or("tcp");
-            claims.extend(port.text_at("publish")?.map(|number| (format!("port {number}/{protocol}"), port)));
+            claims.extend(
+                port.text_at("publish")?.map(|number| (format!("port {number}/{protocol}"), port)),
+            );
         }
     }
     let mut owners = BTreeMap::new();
@@ -114,9 +124,10 @@ fn check_conflicts(workloads: &[Workload], report: &mut Diagnostics) -> Result {
     Ok(())
 }
 
-/// Sorts workloads so that those with the fewest `service_healthy` or `service_completed_successfully` waits
-/// in their dependency chain start first. Otherwise a wait could block on a service that needs an undeclared
-/// dependency that hasn't started yet. The sort is stable, so each workload stays after its dependencies.
+/// Sorts workloads so that those with the fewest `service_healthy` or
+/// `service_completed_successfully` waits in their dependency chain start first. Otherwise a wait
+/// could block on a service that needs an undeclared dependency that hasn't started yet. The sort
+/// is stable, so each workload stays after its dependencies.
 fn sort_by_waits(workloads: &mut [Workload]) {
     let mut waits = BTreeMap::<String, usize>::new();
     for Workload { manifest, depends_on } in workloads.iter() {
@@ -157,9 +168,13 @@ fn manifest(
     Manifest(manifest)
 }
 
-/// Adds the containers of a group of Compose services to its workload spec. The main container starts last,
-/// so its `dependsOn` lists every sidecar that another service waits for.
-fn add_containers(spec: &mut Node, group: &ServiceGroup<'_>, containers: Vec<(&Service<'_>, Node)>) {
+/// Adds the containers of a group of Compose services to its workload spec. The main container
+/// starts last, so its `dependsOn` lists every sidecar that another service waits for.
+fn add_containers(
+    spec: &mut Node,
+    group: &ServiceGroup<'_>,
+    containers: Vec<(&Service<'_>, Node)>,
+) {
     let (init, mut others): (Vec<_>, Vec<_>) =
         containers.into_iter().partition(|(service, _)| group.is_init(service));
     for (_, mut container) in init {
@@ -167,7 +182,9 @@ fn add_containers(spec: &mut Node, group: &ServiceGroup<'_>, containers: Vec<(&S
         spec.push("template.initContainers", container);
     }
     let awaited = others.iter().filter(|(service, _)| group.is_awaited(service));
-    for name in awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>() {
+    for name in
+        awaited.filter_map(|(_, container)| container.find("name").cloned()).collect::<Vec<_>>()
+    {
         others[0].1.push("dependsOn", name);
     }
     for (_, container) in others {
@@ -182,7 +199,8 @@ fn document(origin: &Node, kind: &str, name: &str, namespace: &str) -> Node {
 }
 
 impl<'a> Context<'a> {
-    /// Runs every conversion step on a Compose service, recording errors instead of stopping at the first.
+    /// Runs every conversion step on a Compose service, recording errors instead of stopping at the
+    /// first.
     fn run(&mut self, steps: &[ConvertStep], service: &Service<'_>) -> Node {
         let mut fields = service.node.with_keys(&[]);
         for step in steps {
@@ -192,24 +210,26 @@ impl<'a> Context<'a> {
         fields
     }
 
-    /// Looks up the top-level definition of a volume, network, secret or config in the Compose file.
+    /// Looks up the top-level definition of a volume, network, secret or config in the Compose
+    /// file.
     fn defined(&self, section: &str, name: &str, used_at: &Node) -> Result<&'a Node> {
         let all = self.merged.root.entries_at(section)?;
         all.iter().find(|(known, _)| known == name).map(|(_, node)| node).ok_or_else(|| {
             let hint = suggestion(name, all.iter().map(|(known, _)| known.as_str()));
-            used_at.diagnostic(format!("{name:?} is not defined in the top-level `{section}`{hint}"))
+            used_at
+                .diagnostic(format!("{name:?} is not defined in the top-level `{section}`{hint}"))
         })
     }
 }
 
-/// Whether a Compose volume, network, secret or config is marked `external`, i.e. created outside the
-/// project.
+/// Whether a Compose volume, network, secret or config is marked `external`, i.e. created outside
+/// the project.
 fn is_external(definition: &Node) -> Result<bool> {
     Ok(definition.find("external.name").is_some() || definition.is_on("external")?)
 }
 
-/// Converts a name to a valid object name: `My_App` becomes `my-app`. An overlong name is truncated and gets
-/// a checksum suffix.
+/// Converts a name to a valid object name: `My_App` becomes `my-app`. An overlong name is truncated
+/// and gets a checksum suffix.
 ///
 /// Volumes are looked up by these names, so the mapping must never change.
 fn sanitize_name(name: &str) -> String {
@@ -218,15 +238,20 @@ fn sanitize_name(name: &str) -> String {
     let joined = words.join("-").to_lowercase();
     match joined.len() {
         1..=NAME_MAX => joined,
-        length => format!("{}{:08x}", &joined[..length.min(NAME_MAX - 8)], crc32fast::hash(name.as_bytes())),
+        length => format!(
+            "{}{:08x}",
+            &joined[..length.min(NAME_MAX - 8)],
+            crc32fast::hash(name.as_bytes())
+        ),
     }
 }
 
-/// For each `(key, field, converter)` in `table`, converts the value at `key` in `from`, if present, and sets
-/// it as `field` in `to`.
+/// For each `(key, field, converter)` in `table`, converts the value at `key` in `from`, if
+/// present, and sets it as `field` in `to`.
 fn copy_fields(from: &Node, to: &mut Node, table: &[(&str, &str, units::Converter)]) -> Result {
     for (key, field, unit) in table {
-        if let Some(value) = from.find(key).map(unit).transpose()?.filter(|value| !value.is_null()) {
+        if let Some(value) = from.find(key).map(unit).transpose()?.filter(|value| !value.is_null())
+        {
             to.set(field, value);
         }
     }

@@ -1,8 +1,8 @@
 //! Converts Compose files to manifests. `docs/compose.md` documents how each key is handled.
 //!
-//! This crate only reads files; it has no side effects and never contacts a cluster. Every value keeps its
-//! source location, even in the generated manifests, so a later validation error can point to the line in the
-//! Compose file.
+//! This crate only reads files; it has no side effects and never contacts a cluster. Every value
+//! keeps its source location, even in the generated manifests, so a later validation error can
+//! point to the line in the Compose file.
 //!
 //! ```text
 //! read:    YAML -> interpolation -> long syntax -> extends, include, override files -> one tree
@@ -16,14 +16,14 @@ mod node;
 mod read;
 mod report;
 
-pub use node::Diagnostic;
-pub use node::{ComposeFile, SourceLocation};
-pub use read::{files_in, is_compose};
-
-use node::Node;
-use report::Diagnostics;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+
+pub use node::Diagnostic;
+use node::Node;
+pub use node::{ComposeFile, SourceLocation};
+pub use read::{files_in, is_compose};
+use report::Diagnostics;
 
 /// The label that marks the workloads and the namespace that a Compose project created.
 pub const PROJECT_LABEL: &str = "compose";
@@ -34,8 +34,8 @@ pub type Variables = BTreeMap<String, String>;
 /// Options for converting Compose files to manifests, from the command line and the environment.
 #[derive(Debug, Clone, Default)]
 pub struct ComposeOptions {
-    /// Overrides the Compose project name, which is otherwise derived from the Compose files and their
-    /// directory.
+    /// Overrides the Compose project name, which is otherwise derived from the Compose files and
+    /// their directory.
     pub name: Option<String>,
     /// Compose profiles to enable. `*` enables all profiles.
     pub profiles: Vec<String>,
@@ -56,7 +56,8 @@ pub struct Project {
     pub secrets: Vec<Manifest>,
     /// The Configs that the workloads use.
     pub configs: Vec<Manifest>,
-    /// The `external` Secrets and Configs, which must exist in the namespace. They have only a kind and a name.
+    /// The `external` Secrets and Configs, which must exist in the namespace. They have only a kind
+    /// and a name.
     pub external: Vec<Manifest>,
     /// The workloads, in dependency order.
     pub workloads: Vec<Workload>,
@@ -147,8 +148,9 @@ impl Manifest {
         self.0.text_at("kind").unwrap_or_default().unwrap_or_default()
     }
 
-    /// Returns the Compose file location that a manifest field, such as `spec.template.containers[0].image`,
-    /// was generated from. For a missing field, returns the location of its nearest parent.
+    /// Returns the Compose file location that a manifest field, such as
+    /// `spec.template.containers[0].image`, was generated from. For a missing field, returns the
+    /// location of its nearest parent.
     pub fn origin(&self, field: &str) -> &SourceLocation {
         &self.0.nearest(field).location
     }
@@ -161,19 +163,24 @@ impl std::fmt::Debug for Manifest {
     }
 }
 
-/// Merges Compose files, given as path and contents, and converts them to Dray manifests. Later files
-/// override earlier ones.
+/// Merges Compose files, given as path and contents, and converts them to Dray manifests. Later
+/// files override earlier ones.
 ///
 /// # Errors
 /// Returns a diagnostic for every invalid or unsupported setting.
-pub fn convert(files: &[(PathBuf, String)], options: &ComposeOptions) -> Result<Project, Vec<Diagnostic>> {
+pub fn convert(
+    files: &[(PathBuf, String)],
+    options: &ComposeOptions,
+) -> Result<Project, Vec<Diagnostic>> {
     let mut report = Diagnostics::default();
     let merged = read::project(files, options, &mut report);
     // Converting an incomplete tree would only produce follow-up errors for the same mistakes.
     let merged = report.keep(merged).filter(|_| report.is_ok());
     let project = merged.map(|merged| convert::project(&merged, &mut report));
     match (project, report.finish()) {
-        (Some(project), (errors, warnings)) if errors.is_empty() => Ok(Project { warnings, ..project }),
+        (Some(project), (errors, warnings)) if errors.is_empty() => {
+            Ok(Project { warnings, ..project })
+        }
         (_, (errors, _)) => Err(errors),
     }
 }

@@ -1,12 +1,14 @@
-//! A YAML tree whose values carry their source location. It represents both Compose files and the generated
-//! manifests.
+//! A YAML tree whose values carry their source location. It represents both Compose files and the
+//! generated manifests.
 
-use serde::{Serialize, Serializer};
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-/// The name and directory of a Compose file or env file, for error messages and for resolving relative paths.
+use serde::{Serialize, Serializer};
+
+/// The name and directory of a Compose file or env file, for error messages and for resolving
+/// relative paths.
 #[derive(Debug, Default)]
 pub struct ComposeFile {
     /// The file's path as shown in error messages and warnings.
@@ -30,8 +32,8 @@ pub struct SourceLocation {
 #[derive(Clone, Default)]
 pub(crate) struct Node {
     pub(crate) value: Value,
-    /// Where this YAML value is in its source file. For a value in a mapping, this is the position of its
-    /// key.
+    /// Where this YAML value is in its source file. For a value in a mapping, this is the position
+    /// of its key.
     pub(crate) location: SourceLocation,
     pub(crate) merging: MergeMode,
 }
@@ -158,14 +160,17 @@ impl Node {
         let word = self.text()?;
         let found = table.iter().find(|(known, _)| *known == word).map(|(_, meaning)| *meaning);
         let known = table.iter().map(|(known, _)| *known);
-        found.ok_or_else(|| self.diagnostic(format!("unknown value {word:?}{}", suggestion(word, known))))
+        found.ok_or_else(|| {
+            self.diagnostic(format!("unknown value {word:?}{}", suggestion(word, known)))
+        })
     }
 
-    /// Resolves this YAML scalar to an absolute path, relative to its Compose file's directory. `~` expands
-    /// to the user's home directory.
+    /// Resolves this YAML scalar to an absolute path, relative to its Compose file's directory. `~`
+    /// expands to the user's home directory.
     pub(crate) fn path(&self) -> Result<PathBuf> {
         let path = Path::new(self.text()?);
-        let at_home = path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
+        let at_home =
+            path.strip_prefix("~").ok().and_then(|rest| Some(std::env::home_dir()?.join(rest)));
         Ok(normalize_path(&at_home.unwrap_or_else(|| self.location.file.dir.join(path))))
     }
 
@@ -186,7 +191,8 @@ impl Node {
     }
 }
 
-/// Methods that build and modify YAML nodes. A node derived from another inherits its source location.
+/// Methods that build and modify YAML nodes. A node derived from another inherits its source
+/// location.
 impl Node {
     pub(crate) fn with(&self, value: Value) -> Node {
         Node { value, location: self.location.clone(), merging: MergeMode::Merge }
@@ -220,7 +226,10 @@ impl Node {
         let list = self.slot_at(path);
         match &mut list.value {
             Value::List(items) => items.push(item),
-            _ => *list = Node { location: item.location.clone(), ..list.with(Value::List(vec![item])) },
+            _ => {
+                *list =
+                    Node { location: item.location.clone(), ..list.with(Value::List(vec![item])) }
+            }
         }
     }
 
@@ -228,14 +237,16 @@ impl Node {
         path.split('.').fold(self, Node::slot)
     }
 
-    /// Returns a mutable reference to the value of a key in this YAML mapping, inserting null if the key is
-    /// missing.
+    /// Returns a mutable reference to the value of a key in this YAML mapping, inserting null if
+    /// the key is missing.
     pub(crate) fn slot(&mut self, key: &str) -> &mut Node {
         let null = self.with(Value::Null);
         if !matches!(self.value, Value::Map(_)) {
             self.value = Value::Map(Vec::new());
         }
-        let Value::Map(entries) = &mut self.value else { unreachable!("the value was just set to a map") };
+        let Value::Map(entries) = &mut self.value else {
+            unreachable!("the value was just set to a map")
+        };
         let at = entries.iter().position(|(name, _)| name == key).unwrap_or_else(|| {
             entries.push((key.into(), null));
             entries.len() - 1
@@ -287,7 +298,8 @@ impl Serialize for Node {
     }
 }
 
-/// Normalizes an absolute path lexically, removing `.`, `..` and a trailing slash. Symlinks aren't followed.
+/// Normalizes an absolute path lexically, removing `.`, `..` and a trailing slash. Symlinks aren't
+/// followed.
 pub(crate) fn normalize_path(path: &Path) -> PathBuf {
     let mut clean = PathBuf::new();
     for part in path.components() {
@@ -322,13 +334,15 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// Returns a suffix for an error about an unknown name. It suggests the closest known name, or lists the
-/// known names if there are few.
+/// Returns a suffix for an error about an unknown name. It suggests the closest known name, or
+/// lists the known names if there are few.
 pub(crate) fn suggestion<'k>(written: &str, known: impl IntoIterator<Item = &'k str>) -> String {
     let known: Vec<&str> = known.into_iter().collect();
     let nearest = known.iter().map(|name| (strsim::osa_distance(written, name), name)).min();
     match nearest {
-        Some((distance, name)) if distance <= 1 + written.len() / 4 => format!("; did you mean {name:?}?"),
+        Some((distance, name)) if distance <= 1 + written.len() / 4 => {
+            format!("; did you mean {name:?}?")
+        }
         Some(_) if known.len() <= 12 => format!("; expected one of: {}", known.join(", ")),
         Some(_) | None => String::new(),
     }

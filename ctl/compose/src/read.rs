@@ -1,11 +1,15 @@
-//! Reads a project's Compose files and merges them into one tree. Implements only the Compose specification,
-//! nothing Dray-specific.
+//! Reads a project's Compose files and merges them into one tree. Implements only the Compose
+//! specification, nothing Dray-specific.
 
 pub(crate) mod dotenv;
 mod long_syntax;
 mod merge;
 mod variables;
 mod yaml;
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 pub(crate) use merge::merge;
 
@@ -14,9 +18,6 @@ use crate::node::{
 };
 use crate::report::Diagnostics;
 use crate::{ComposeOptions, Variables};
-use std::io::Read;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 /// Maximum size of a Compose file or env file.
 const TEXT_BYTES_MAX: usize = 4 << 20;
@@ -38,8 +39,12 @@ pub(crate) struct MergedProject {
 /// Returns the Compose file in a directory and its override file, if they exist.
 pub fn files_in(dir: &Path) -> Vec<PathBuf> {
     let find = |infix: &str| {
-        let names =
-            [("compose", "yaml"), ("compose", "yml"), ("docker-compose", "yml"), ("docker-compose", "yaml")];
+        let names = [
+            ("compose", "yaml"),
+            ("compose", "yml"),
+            ("docker-compose", "yml"),
+            ("docker-compose", "yaml"),
+        ];
         names
             .iter()
             .map(|(stem, ending)| dir.join(format!("{stem}{infix}.{ending}")))
@@ -70,7 +75,8 @@ pub(crate) fn project(
     for (path, text) in files {
         documents.extend(parse(path, text, &dir)?);
     }
-    let chosen = options.name.as_ref().or(variables.get(NAME_VARIABLE)).filter(|name| !name.is_empty());
+    let chosen =
+        options.name.as_ref().or(variables.get(NAME_VARIABLE)).filter(|name| !name.is_empty());
     let name = match (chosen, documents.iter().rev().find_map(|document| document.find("name"))) {
         (Some(name), _) => name.clone(),
         (None, Some(name)) => {
@@ -88,31 +94,42 @@ pub(crate) fn project(
     let root = Reader { variables: &variables, report, includes: 0 }.merged(&documents)?;
     Ok(MergedProject {
         dir: dir.canonicalize().unwrap_or_else(|_| dir.to_path_buf()),
-        name: name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-").trim_matches('-').into(),
+        name: name
+            .to_lowercase()
+            .replace(|c: char| !c.is_ascii_alphanumeric(), "-")
+            .trim_matches('-')
+            .into(),
         root,
         variables,
         profiles,
     })
 }
 
-/// Reads a file of at most `max_bytes` bytes. Errors are reported at `named_at`, the place in the Compose
-/// file that references it.
+/// Reads a file of at most `max_bytes` bytes. Errors are reported at `named_at`, the place in the
+/// Compose file that references it.
 pub(crate) fn bytes(path: &Path, max_bytes: usize, named_at: &SourceLocation) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read =
-        std::fs::File::open(path).and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut bytes));
-    read.map_err(|cause| named_at.diagnostic(format!("failed to read {}: {cause}", display_path(path))))?;
+    let read = std::fs::File::open(path)
+        .and_then(|file| file.take(max_bytes as u64 + 1).read_to_end(&mut bytes));
+    read.map_err(|cause| {
+        named_at.diagnostic(format!("failed to read {}: {cause}", display_path(path)))
+    })?;
     if bytes.len() > max_bytes {
-        return Err(named_at.diagnostic(format!("{} exceeds {} KiB", display_path(path), max_bytes >> 10)));
+        return Err(named_at.diagnostic(format!(
+            "{} exceeds {} KiB",
+            display_path(path),
+            max_bytes >> 10
+        )));
     }
     Ok(bytes)
 }
 
-/// Reads a UTF-8 text file. Errors are reported at `named_at`, the place in the Compose file that references
-/// it.
+/// Reads a UTF-8 text file. Errors are reported at `named_at`, the place in the Compose file that
+/// references it.
 pub(crate) fn text(path: &Path, named_at: &SourceLocation) -> Result<String> {
     let text = String::from_utf8(bytes(path, TEXT_BYTES_MAX, named_at)?);
-    let text = text.map_err(|_| named_at.diagnostic(format!("{} is not valid UTF-8", display_path(path))))?;
+    let text = text
+        .map_err(|_| named_at.diagnostic(format!("{} is not valid UTF-8", display_path(path))))?;
     Ok(text.trim_start_matches('\u{feff}').into())
 }
 
@@ -127,8 +144,8 @@ fn parse(path: &Path, text: &str, dir: &Path) -> Result<Vec<Node>> {
     yaml::documents(&Arc::new(ComposeFile { name: display_path(path), dir: dir.into() }), text)
 }
 
-/// Merges the variables of env files into `outer`, which takes precedence. If `files` is empty, reads `.env`
-/// in `dir`.
+/// Merges the variables of env files into `outer`, which takes precedence. If `files` is empty,
+/// reads `.env` in `dir`.
 fn with_files(outer: &Variables, files: &[PathBuf], dir: &Path) -> Result<Variables> {
     let usual = Some(dir.join(".env")).filter(|path| files.is_empty() && path.is_file());
     let mut all = outer.clone();
@@ -170,12 +187,14 @@ impl Reader<'_> {
         for entry in own.remove("include").unwrap_or_default().items()? {
             let included = self.included(entry)?;
             let known = |(name, service): &&(String, Node)| {
-                root.find("services").and_then(|all| all.get(name)).is_some_and(|other| other != service)
+                root.find("services")
+                    .and_then(|all| all.get(name))
+                    .is_some_and(|other| other != service)
             };
             if let Some((name, _)) = included.entries_at("services")?.iter().find(known) {
-                return Err(
-                    entry.diagnostic(format!("service {name:?} is already defined in another included file"))
-                );
+                return Err(entry.diagnostic(format!(
+                    "service {name:?} is already defined in another included file"
+                )));
             }
             merge(&mut root, included);
         }
@@ -212,8 +231,8 @@ impl Reader<'_> {
         Ok(base)
     }
 
-    /// Fills in a Compose service's environment variables and build arguments that are listed without a
-    /// value, from the user's environment or `.env`.
+    /// Fills in a Compose service's environment variables and build arguments that are listed
+    /// without a value, from the user's environment or `.env`.
     fn inherit_variables(&self, service: &mut Node) {
         for path in ["environment", "build.args"] {
             if service.find(path).is_some()
@@ -226,14 +245,15 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads the Compose project referenced by an `include` entry. An included project has its own directory
-    /// and `.env`.
+    /// Reads the Compose project referenced by an `include` entry. An included project has its own
+    /// directory and `.env`.
     fn included(&mut self, entry: &Node) -> Result<Node> {
         if self.includes == NESTING_DEPTH_MAX {
             return Err(entry.diagnostic("files include each other in a cycle"));
         }
         let files = paths(entry.find("path").unwrap_or(entry))?;
-        let first = files.first().ok_or_else(|| entry.diagnostic("at least one file is required"))?;
+        let first =
+            files.first().ok_or_else(|| entry.diagnostic("at least one file is required"))?;
         let dir = entry.find("project_directory").map_or_else(|| dir_of(first), Node::path)?;
         let env_files = entry.find("env_file").map_or(Ok(Vec::new()), paths)?;
         let variables = with_files(self.variables, &env_files, &dir)?;
@@ -241,13 +261,17 @@ impl Reader<'_> {
         for path in &files {
             documents.extend(parse(path, &text(path, &entry.location)?, &dir)?);
         }
-        Reader { variables: &variables, report: self.report, includes: self.includes + 1 }.merged(&documents)
+        Reader { variables: &variables, report: self.report, includes: self.includes + 1 }
+            .merged(&documents)
     }
 }
 
 fn extended_file(file: &Node) -> Result<Node> {
     let path = file.path()?;
-    Ok(parse(&path, &text(&path, &file.location)?, &dir_of(&path)?)?.into_iter().next().unwrap_or_default())
+    Ok(parse(&path, &text(&path, &file.location)?, &dir_of(&path)?)?
+        .into_iter()
+        .next()
+        .unwrap_or_default())
 }
 
 /// Parses a single path or a list of paths.

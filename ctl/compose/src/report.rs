@@ -27,8 +27,8 @@ impl Diagnostics {
         self.errors.is_empty()
     }
 
-    /// Returns the errors and the warnings, sorted by location in the Compose files. Duplicates, which arise
-    /// when several services share one line, are removed.
+    /// Returns the errors and the warnings, sorted by location in the Compose files. Duplicates,
+    /// which arise when several services share one line, are removed.
     pub(crate) fn finish(mut self) -> (Vec<Diagnostic>, Vec<Diagnostic>) {
         let key = |Diagnostic { location, text }: &Diagnostic| {
             (location.file.name.clone(), location.line, location.column, text.clone())

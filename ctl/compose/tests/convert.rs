@@ -1,12 +1,13 @@
-//! Tests the conversion of small Compose files and the errors for invalid ones. Whole projects are tested in
-//! `tests/e2e`.
+//! Tests the conversion of small Compose files and the errors for invalid ones. Whole projects are
+//! tested in `tests/e2e`.
 
 #![cfg(test)]
 
-use dray_compose::{ComposeOptions, Manifest, Project, convert, is_compose};
-use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
+
+use dray_compose::{ComposeOptions, Manifest, Project, convert, is_compose};
+use serde_json::{Value, json};
 
 /// Converts `texts` as project `p`, in a temporary directory with fixture files.
 fn project(texts: &[&str]) -> Result<Project, String> {
@@ -22,8 +23,10 @@ fn project(texts: &[&str]) -> Result<Project, String> {
     symlink("../key", path("linked/b")).unwrap();
     fs::write(path("c.yaml"), texts[0]).unwrap();
     let files: Vec<_> = texts.iter().map(|text| (path("c.yaml"), (*text).to_owned())).collect();
-    let converted = convert(&files, &ComposeOptions { name: Some("p".into()), ..ComposeOptions::default() });
-    converted.map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+    let converted =
+        convert(&files, &ComposeOptions { name: Some("p".into()), ..ComposeOptions::default() });
+    converted
+        .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
 }
 
 /// Returns a Compose file with one service, `a`, and `keys` inserted at line 4.
@@ -67,8 +70,16 @@ fn converts_container_keys() {
         ),
         ("init: true", "/init", json!(true)),
         ("healthcheck: {test: [NONE]}", "/healthcheck", json!({"disable": true})),
-        ("healthcheck: {test: x, interval: 1s, timeout: 1m30s}", "/healthcheck/interval", json!("1m 30s")),
-        ("volumes: ['./conf:/c/']", "/files", json!([{"path": "/c", "config": "a-c", "mode": "0444"}])),
+        (
+            "healthcheck: {test: x, interval: 1s, timeout: 1m30s}",
+            "/healthcheck/interval",
+            json!("1m 30s"),
+        ),
+        (
+            "volumes: ['./conf:/c/']",
+            "/files",
+            json!([{"path": "/c", "config": "a-c", "mode": "0444"}]),
+        ),
         ("volumes: ['./key:/k']", "/files/0/secret", json!("a-k/file")),
         (
             "volumes: ['./My_Data:/d']",
@@ -99,7 +110,11 @@ fn converts_workload_keys() {
         ("\nnetworks: {default: {internal: true}}", "/egress", json!("none")),
         ("x-dray: {allowFrom: [b]}", "/allowFrom", json!(["a", "b"])),
     ] {
-        assert_eq!(spec(&project(&[&service(keys)]).unwrap()).pointer(field), Some(&wanted), "{keys}");
+        assert_eq!(
+            spec(&project(&[&service(keys)]).unwrap()).pointer(field),
+            Some(&wanted),
+            "{keys}"
+        );
     }
 }
 
@@ -125,7 +140,10 @@ fn aliases_cover_only_what_dns_cannot_resolve() {
         ("links: [b]\n  b: {image: i}\n  C: {image: i}", json!({"a": "a"})),
         ("\n  My_Db: {image: i}", json!({"a": "a", "my_db": "my-db"})),
         ("\n  node: {image: i}", json!({"a": "a", "node": "node-service"})),
-        ("links: ['b:c']\n  b: {image: i, container_name: d}", json!({"a": "a", "c": "b", "d": "b"})),
+        (
+            "links: ['b:c']\n  b: {image: i, container_name: d}",
+            json!({"a": "a", "c": "b", "d": "b"}),
+        ),
         ("\n  b: {image: i}\n  c: {image: i, hostname: b}", json!({"a": "a"})),
         ("\n  b: {image: i, network_mode: 'service:a'}\n  c: {image: i}", json!({"a": "a"})),
         ("volumes: ['v:/v']\n  b: {image: i, volumes: ['v:/v']}", json!({"a": "a", "b": "a"})),
@@ -133,7 +151,11 @@ fn aliases_cover_only_what_dns_cannot_resolve() {
         ("extra_hosts: ['b:192.0.2.1']\n  b: {image: i}", json!({"a": "a", "b": "192.0.2.1"})),
     ] {
         let project = project(&[&service(keys)]).unwrap();
-        assert_eq!(json!(project.workload("a").unwrap().manifest)["spec"]["hostAliases"], wanted, "{keys}");
+        assert_eq!(
+            json!(project.workload("a").unwrap().manifest)["spec"]["hostAliases"],
+            wanted,
+            "{keys}"
+        );
     }
 }
 
@@ -147,11 +169,13 @@ fn override_replaces_commands_and_mounts_and_appends_ports() {
 
 #[test]
 fn warnings_and_fields_keep_source_lines() {
-    let project =
-        project(&[&service("logging: {driver: x}\n    privileged: false\n    ports:\n    - 1:1\n    - 2:2")])
-            .unwrap();
+    let project = project(&[&service(
+        "logging: {driver: x}\n    privileged: false\n    ports:\n    - 1:1\n    - 2:2",
+    )])
+    .unwrap();
     assert_eq!(project.warnings.iter().map(|note| note.location.line).collect::<Vec<_>>(), [4]);
-    let origin = project.workloads[0].manifest.origin("spec.template.containers[0].ports[1].publish");
+    let origin =
+        project.workloads[0].manifest.origin("spec.template.containers[0].ports[1].publish");
     assert_eq!((origin.line, origin.field.as_str()), (8, "services.a.ports[1]"));
 }
 
@@ -187,7 +211,9 @@ fn errors_include_line_numbers() {
         let text = service(keys);
         let error = project(&[&text]).unwrap_err();
         assert!(
-            is_compose(&text) && error.contains(&format!("c.yaml:{line}: ")) && error.contains(wanted),
+            is_compose(&text)
+                && error.contains(&format!("c.yaml:{line}: "))
+                && error.contains(wanted),
             "{keys}: {error}"
         );
     }
@@ -195,6 +221,9 @@ fn errors_include_line_numbers() {
 
 #[test]
 fn alias_expansion_is_bounded() {
-    let levels: Vec<_> = (0..30).map(|n| format!("x-{n}: &a{} [*a{n}, *a{n}, *a{n}]\n", n + 1)).collect();
-    assert!(project(&[&format!("x-a: &a0 a\n{}", levels.concat())]).unwrap_err().contains("too large"));
+    let levels: Vec<_> =
+        (0..30).map(|n| format!("x-{n}: &a{} [*a{n}, *a{n}, *a{n}]\n", n + 1)).collect();
+    assert!(
+        project(&[&format!("x-a: &a0 a\n{}", levels.concat())]).unwrap_err().contains("too large")
+    );
 }

@@ -1,7 +1,9 @@
 //! Finds the binaries that a local cluster runs.
-use crate::layout::Role;
-use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::layout::Role;
 
 /// Paths of the binaries that a local cluster runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,13 +14,14 @@ pub struct Binaries {
     pub agent: PathBuf,
     /// The path of `clusterctl`.
     pub clusterctl: PathBuf,
-    /// The path of `dray-hollow`, which simulates nodes for scalability tests. The file may be missing; only
-    /// clusters with such nodes need it.
+    /// The path of `dray-hollow`, which simulates nodes for scalability tests. The file may be
+    /// missing; only clusters with such nodes need it.
     pub hollow: PathBuf,
 }
 
 impl Binaries {
-    /// Locates the scheduler, node agent and other Dray binaries in the directory of the current executable.
+    /// Locates the scheduler, node agent and other Dray binaries in the directory of the current
+    /// executable.
     pub fn next_to_current_exe() -> Result<Self> {
         let this = std::env::current_exe().context("failed to locate the current executable")?;
         let dir = this.parent().context("the current executable has no parent directory")?;

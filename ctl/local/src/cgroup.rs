@@ -1,4 +1,5 @@
-//! Locates the cgroup that holds all containers of a local cluster, and removes it along with its processes.
+//! Locates the cgroup that holds all containers of a local cluster, and removes it along with its
+//! processes.
 
 use std::fs;
 use std::io;
@@ -24,22 +25,23 @@ pub(crate) struct CgroupLocation {
     pub(crate) dirs: Vec<PathBuf>,
 }
 
-/// Locates the cgroup with this name. On cgroup v2 it is under the root, because the caller's own cgroup
-/// contains processes and so can't enable controllers for children. On v1 it is under the caller's own
-/// cgroup, whose limits then also apply to the cluster.
+/// Locates the cgroup with this name. On cgroup v2 it is under the root, because the caller's own
+/// cgroup contains processes and so can't enable controllers for children. On v1 it is under the
+/// caller's own cgroup, whose limits then also apply to the cluster.
 pub(crate) fn locate(name: &str) -> Result<CgroupLocation> {
     if Path::new(MOUNT).join("cgroup.controllers").exists() {
         let dirs = vec![Path::new(MOUNT).join(name)];
         return Ok(CgroupLocation { configured: format!("/{name}"), dirs });
     }
-    let read = |file: &str| fs::read_to_string(file).with_context(|| format!("failed to read {file}"));
+    let read =
+        |file: &str| fs::read_to_string(file).with_context(|| format!("failed to read {file}"));
     let own = own_dirs(&read("/proc/self/mountinfo")?, &read("/proc/self/cgroup")?);
     let dirs = own.into_iter().map(|dir| dir.join(name)).collect();
     Ok(CgroupLocation { configured: name.to_owned(), dirs })
 }
 
-/// Sets the CPU weight of the parent cgroup of all containers to a quarter of a node agent's, as Dray's
-/// systemd units do. The agents must have created the cgroup already.
+/// Sets the CPU weight of the parent cgroup of all containers to a quarter of a node agent's, as
+/// Dray's systemd units do. The agents must have created the cgroup already.
 pub(crate) fn lower_cpu_weight(dirs: &[PathBuf]) -> Result<()> {
     let files = |dir: &PathBuf| [(dir.join("cpu.shares"), "256"), (dir.join("cpu.weight"), "25")];
     for (file, weight) in dirs.iter().flat_map(files).filter(|(file, _)| file.exists()) {
@@ -53,8 +55,8 @@ fn own_dirs(mountinfo: &str, own: &str) -> Vec<PathBuf> {
     dray_linux::mountinfo::mounts(mountinfo).filter_map(|mount| mount.cgroup_dir(own)).collect()
 }
 
-/// Kills all processes in these cgroups and their descendants, then removes the cgroups. Missing cgroups are
-/// ignored.
+/// Kills all processes in these cgroups and their descendants, then removes the cgroups. Missing
+/// cgroups are ignored.
 pub(crate) fn remove(dirs: &[PathBuf]) -> Result<()> {
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
     while !try_remove(dirs)? {
@@ -66,8 +68,8 @@ pub(crate) fn remove(dirs: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Makes one attempt to remove the cgroups, and returns whether all are gone. Thaws every hierarchy first,
-/// because a process that is frozen in any of them doesn't die.
+/// Makes one attempt to remove the cgroups, and returns whether all are gone. Thaws every hierarchy
+/// first, because a process that is frozen in any of them doesn't die.
 fn try_remove(dirs: &[PathBuf]) -> Result<bool> {
     let all: Vec<PathBuf> = dirs.iter().flat_map(|dir| tree(dir)).collect();
     for dir in all.iter() {
@@ -106,15 +108,17 @@ fn thaw(dir: &Path) {
 
 fn processes(dirs: &[PathBuf]) -> Vec<Process> {
     let lists = dirs.iter().filter_map(|dir| fs::read_to_string(dir.join("cgroup.procs")).ok());
-    let pids: Vec<i32> =
-        lists.flat_map(|list| list.lines().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()).collect();
+    let pids: Vec<i32> = lists
+        .flat_map(|list| list.lines().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
+        .collect();
     pids.into_iter().filter_map(Process::find).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::process::Command;
+
+    use super::*;
 
     const HYBRID_MOUNTS: &str = "\
 24 1 0:22 / /proc rw - proc proc rw
@@ -127,8 +131,8 @@ mod tests {
     #[test]
     fn finds_every_hierarchy() {
         let dirs = own_dirs(HYBRID_MOUNTS, HYBRID_OWN);
-        let want =
-            ["cpu,cpuacct", "memory/jobs/7", "systemd", "unified"].map(|dir| Path::new(MOUNT).join(dir));
+        let want = ["cpu,cpuacct", "memory/jobs/7", "systemd", "unified"]
+            .map(|dir| Path::new(MOUNT).join(dir));
         assert_eq!(dirs, want);
     }
 
@@ -146,7 +150,8 @@ mod tests {
         }
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         for dir in &dirs {
-            // A cpuset cgroup rejects processes until it has CPUs. Joining any one hierarchy is enough here.
+            // A cpuset cgroup rejects processes until it has CPUs. Joining any one hierarchy is
+            // enough here.
             let _ = fs::write(dir.join("cgroup.procs"), child.id().to_string());
         }
         for dir in dirs.iter().filter(|dir| dir.join("freezer.state").exists()) {

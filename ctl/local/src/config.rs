@@ -1,4 +1,5 @@
-//! Renders the TOML configuration files of a local cluster's schedulers and node agents. Does no I/O.
+//! Renders the TOML configuration files of a local cluster's schedulers and node agents. Does no
+//! I/O.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -31,8 +32,8 @@ pub(crate) struct ClusterSettings {
     pub(crate) cgroup: String,
 }
 
-/// Renders the configuration file of the daemon on one member (simulated machine) of a local cluster, or
-/// returns `None` if the member runs no daemon.
+/// Renders the configuration file of the daemon on one member (simulated machine) of a local
+/// cluster, or returns `None` if the member runs no daemon.
 pub(crate) fn config(
     layout: &Layout,
     member: Member,
@@ -46,7 +47,8 @@ pub(crate) fn config(
     }
 }
 
-/// Renders the configuration file of `dray-hollow`, which simulates `count` nodes for scalability tests.
+/// Renders the configuration file of `dray-hollow`, which simulates `count` nodes for scalability
+/// tests.
 fn hollow(layout: &Layout, count: u32) -> String {
     let schedulers = schedulers(layout);
     let key_file = path(&layout.cluster_key());
@@ -71,12 +73,13 @@ fn scheduler(layout: &Layout, member: Member, choices: &ClusterSettings) -> Stri
     format!("{top}\n[timing]\n{}", entries(choices.timing.clone()))
 }
 
-/// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a longer
-/// heartbeat interval if there are hollow (simulated) nodes. Otherwise thousands of heartbeats per second
-/// would starve the schedulers of CPU.
+/// Returns the schedulers' `timing` settings for a new local cluster: the user's overrides, plus a
+/// longer heartbeat interval if there are hollow (simulated) nodes. Otherwise thousands of
+/// heartbeats per second would starve the schedulers of CPU.
 pub(crate) fn timing(chosen: &[(String, u64)], hollow: u32) -> Vec<(String, u64)> {
-    let has_own =
-        chosen.iter().any(|(key, _)| ["heartbeat_ms", "lease_ms", "loss_ms"].contains(&key.as_str()));
+    let has_own = chosen
+        .iter()
+        .any(|(key, _)| ["heartbeat_ms", "lease_ms", "loss_ms"].contains(&key.as_str()));
     let slow = [("heartbeat_ms", 5_000), ("lease_ms", 30_000), ("loss_ms", 45_000)];
     let slow = slow.into_iter().filter(|_| hollow > 0 && !has_own);
     slow.map(|(key, value)| (key.to_owned(), value)).chain(chosen.iter().cloned()).collect()
@@ -98,7 +101,8 @@ fn agent(layout: &Layout, member: Member, choices: &ClusterSettings, clusterctl:
     let labels = entries(labels.map(|(_, key, value)| (quoted(key), quoted(value))));
     let capacity = entries([("cpu", quoted(&choices.cpu)), ("memory", quoted(&choices.memory))]);
     // The defaults would upgrade and reboot the host.
-    let word = |path: &Path| shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned();
+    let word =
+        |path: &Path| shlex::try_quote(&path.to_string_lossy()).unwrap_or_default().into_owned();
     // On a real machine, `dray-drain.service` does this.
     let agent = clusterctl.with_file_name("dray-node-agent");
     let drain = format!("{} --config {} --drain", word(&agent), word(&layout.config(member)));
@@ -138,14 +142,17 @@ mod tests {
     use super::*;
 
     fn parse(member: Member, choices: &ClusterSettings) -> toml::Table {
-        let layout = Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2, colocated: false };
+        let layout =
+            Layout { dir: "/tmp/a \"b\"".into(), schedulers: 3, nodes: 2, colocated: false };
         config(&layout, member, choices, Path::new("clusterctl")).unwrap().parse().unwrap()
     }
 
     #[test]
     fn scheduler_config_has_address_and_timing() {
-        let choices =
-            ClusterSettings { timing: vec![("tick_ms".to_owned(), 20)], ..ClusterSettings::default() };
+        let choices = ClusterSettings {
+            timing: vec![("tick_ms".to_owned(), 20)],
+            ..ClusterSettings::default()
+        };
         let table = parse(Member::scheduler(2), &choices);
         assert_eq!(table["unix_socket"].as_str(), Some("/tmp/a \"b\"/scheduler-2/api.sock"));
         assert_eq!(table["listen"].as_str(), Some("10.77.0.2:7000"));

@@ -1,9 +1,9 @@
-//! Tears down a local cluster: every process, cgroup, mount, namespace and file that it created, and nothing
-//! else.
+//! Tears down a local cluster: every process, cgroup, mount, namespace and file that it created,
+//! and nothing else.
 //!
-//! Teardown works from what actually exists rather than from recorded state, so it also cleans up after an
-//! interrupted `up`, a crash or a lost record. If a step fails, the remaining steps still run and the error
-//! lists all failures.
+//! Teardown works from what actually exists rather than from recorded state, so it also cleans up
+//! after an interrupted `up`, a crash or a lost record. If a step fails, the remaining steps still
+//! run and the error lists all failures.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,8 @@ use super::state::{ClusterRecord, lock, lock_file};
 use super::{cgroup, namespaces, owner};
 use crate::layout::record_file;
 
-/// Grace period for a scheduler or node agent to exit when a local cluster is stopped with its data kept.
+/// Grace period for a scheduler or node agent to exit when a local cluster is stopped with its data
+/// kept.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What to keep when a local cluster is torn down.
@@ -34,20 +35,21 @@ pub enum Retain {
 /// The resources of a local cluster that currently exist on the host.
 #[derive(Debug, Default)]
 struct HostResources {
-    /// The directories of the local cluster's members (simulated machines), and the directory of the bind
-    /// mounts that keep their mount namespaces alive.
+    /// The directories of the local cluster's members (simulated machines), and the directory of
+    /// the bind mounts that keep their mount namespaces alive.
     dirs: Vec<PathBuf>,
     /// The bind mounts that keep the local cluster's network and mount namespaces alive.
     pins: Vec<PathBuf>,
-    /// The directories of the parent cgroup of the local cluster's containers, one per cgroup hierarchy.
+    /// The directories of the parent cgroup of the local cluster's containers, one per cgroup
+    /// hierarchy.
     cgroups: Vec<PathBuf>,
-    /// The marker file that reserves the local cluster's network namespace and cgroup names on this host; see
-    /// [`owner`].
+    /// The marker file that reserves the local cluster's network namespace and cgroup names on this
+    /// host; see [`owner`].
     mark: Option<PathBuf>,
 }
 
-/// Tears down the local cluster in `dir`, if there is one. Calls `on_progress` with a description of each
-/// step.
+/// Tears down the local cluster in `dir`, if there is one. Calls `on_progress` with a description
+/// of each step.
 pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)) -> Result<()> {
     let _held = dir.exists().then(|| lock(dir)).transpose()?;
     let resources = HostResources::find(dir)?;
@@ -59,14 +61,15 @@ pub fn tear_down(dir: &Path, retain: Retain, on_progress: &mut dyn FnMut(String)
     failures.extend(mount_pins.filter_map(|pin| namespaces::thaw_volumes(pin, dir).err()));
     failures.extend(kill_members(&resources).err());
     failures.extend(cgroup::remove(&resources.cgroups).err());
-    // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as a missing
-    // tracefs.
+    // Killed agents leave trace instances behind. They are idle and empty, so ignore errors such as
+    // a missing tracefs.
     let _no_tracefs = dray_volume::remove_stale_traces();
     on_progress("namespaces and mounts".to_owned());
     failures.extend(remove_pins(&resources).err());
     failures.extend(resources.dirs.iter().filter_map(|dir| namespaces::unmount_below(dir).err()));
     dray_volume::LoopDevice::remove_unused();
-    // Delete files only if everything was unmounted: a remaining mount may hold files that aren't ours.
+    // Delete files only if everything was unmounted: a remaining mount may hold files that aren't
+    // ours.
     if failures.is_empty() {
         on_progress("files".to_owned());
         failures.extend(remove_files(dir, &resources, retain).err());
@@ -91,8 +94,8 @@ pub(crate) fn power_off(record: &ClusterRecord, node: Member) -> Result<()> {
 }
 
 impl HostResources {
-    /// Discovers the host resources of the local cluster in `dir`. If `dir` lacks the file that describes a
-    /// cluster, none of its contents count as the cluster's.
+    /// Discovers the host resources of the local cluster in `dir`. If `dir` lacks the file that
+    /// describes a cluster, none of its contents count as the cluster's.
     fn find(dir: &Path) -> Result<Self> {
         let mut resources = Self::default();
         if record_file(dir).exists() {
@@ -101,7 +104,8 @@ impl HostResources {
             resources.dirs.extend(HELPER_DIRS.map(|name| dir.join(name)));
             resources.pins = entries(&pins_dir(dir))?;
         }
-        // Host-wide names are derived from the directory's path, so they can be found even without a record.
+        // Host-wide names are derived from the directory's path, so they can be found even without
+        // a record.
         let record = ClusterRecord::load(dir).ok().flatten();
         let record = record.map_or_else(|| ClusterRecord::without_members(dir), Ok)?;
         if owner::is_owner(dir, &record.layout)? {
@@ -113,8 +117,8 @@ impl HostResources {
     }
 }
 
-/// Stops the local cluster's daemons that are recorded in a `process.json` file: gracefully if the cluster's
-/// data is kept, otherwise with SIGKILL.
+/// Stops the local cluster's daemons that are recorded in a `process.json` file: gracefully if the
+/// cluster's data is kept, otherwise with SIGKILL.
 fn stop_recorded(resources: &HostResources, retain: Retain) -> Result<()> {
     let records = resources.dirs.iter().map(|dir| dir.join("process.json"));
     let recorded: Vec<Process> = records.filter_map(|record| Process::load(&record)).collect();
@@ -124,8 +128,9 @@ fn stop_recorded(resources: &HostResources, retain: Retain) -> Result<()> {
     }
 }
 
-/// Kills all processes in the local cluster's namespaces: container shims, shells, and daemons whose PID
-/// wasn't recorded. Repeats until none is left, because a process may fork while being killed.
+/// Kills all processes in the local cluster's namespaces: container shims, shells, and daemons
+/// whose PID wasn't recorded. Repeats until none is left, because a process may fork while being
+/// killed.
 fn kill_members(resources: &HostResources) -> Result<()> {
     loop {
         let members = process::members_of(&resources.pins)?;

@@ -1,13 +1,13 @@
-//! Connects a local cluster to its host: tasks can reach whatever the host can, and their published ports are
-//! available on the host's `localhost`.
+//! Connects a local cluster to its host: tasks can reach whatever the host can, and their published
+//! ports are available on the host's `localhost`.
 //!
 //! ```text
 //! task --> node --> fabric namespace --> pasta --> host sockets --> host loopback and network
 //! localhost:PORT <-- clusterctl local ports <-- published port of a node
 //! ```
 //!
-//! The host's links, routes and firewall rules aren't modified: pasta (Debian package passt) uses ordinary
-//! sockets there.
+//! The host's links, routes and firewall rules aren't modified: pasta (Debian package passt) uses
+//! ordinary sockets there.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -28,15 +28,16 @@ use super::namespaces;
 use super::process::{self, Process};
 use crate::binaries::Binaries;
 
-/// The subdirectories of a local cluster's directory that hold the PID files (`process.json`) of pasta, which
-/// provides outbound networking, and of the port forwarder.
+/// The subdirectories of a local cluster's directory that hold the PID files (`process.json`) of
+/// pasta, which provides outbound networking, and of the port forwarder.
 pub(crate) const HELPER_DIRS: [&str; 2] = ["outside", "ports"];
 
-/// The default gateway of a local cluster's simulated machines. It is in the network namespace of the bridge
-/// that connects them.
+/// The default gateway of a local cluster's simulated machines. It is in the network namespace of
+/// the bridge that connects them.
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
-/// The address at which pasta (user-mode networking) forwards the nodes' DNS queries to the host's resolver.
+/// The address at which pasta (user-mode networking) forwards the nodes' DNS queries to the host's
+/// resolver.
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 53);
 
 /// How long to wait for pasta (user-mode networking) to set up its network interface.
@@ -53,13 +54,16 @@ pub(crate) async fn join(layout: &Layout, binaries: &Binaries) -> Result<()> {
         join_member(layout, member).await?;
     }
     let dir = layout.dir.as_os_str();
-    let arguments = ["local", "--dir"].map(OsStr::new).into_iter().chain([dir, OsStr::new("ports")]);
+    let arguments =
+        ["local", "--dir"].map(OsStr::new).into_iter().chain([dir, OsStr::new("ports")]);
     start(layout, HELPER_DIRS[1], &binaries.clusterctl, &arguments.collect::<Vec<_>>())
 }
 
 /// Gives one machine its default route and its resolver.
 pub(crate) async fn join_member(layout: &Layout, member: Member) -> Result<()> {
-    Netlink::open_in(&NetNs::open(&layout.netns(member))?)?.add_default_route(GATEWAY, None).await?;
+    Netlink::open_in(&NetNs::open(&layout.netns(member))?)?
+        .add_default_route(GATEWAY, None)
+        .await?;
     if member.role == Role::Node {
         namespaces::inside(layout, member, || replace_resolvers(layout))?;
     }
@@ -78,13 +82,21 @@ fn start(layout: &Layout, name: &str, program: &Path, arguments: &[&OsStr]) -> R
     process::start(program, arguments, &log)?.store(&record)
 }
 
-/// Starts pasta (user-mode networking) in `fabric`, the network namespace of the local cluster's bridge, and
-/// waits until that namespace has a default route.
+/// Starts pasta (user-mode networking) in `fabric`, the network namespace of the local cluster's
+/// bridge, and waits until that namespace has a default route.
 fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
     let pin = layout.fabric();
     let resolver = RESOLVER.to_string();
-    let options =
-        ["--foreground", "--quiet", "--runas", "0", "--config-net", "--dns-forward", &resolver, "--netns"];
+    let options = [
+        "--foreground",
+        "--quiet",
+        "--runas",
+        "0",
+        "--config-net",
+        "--dns-forward",
+        &resolver,
+        "--netns",
+    ];
     let arguments: Vec<&OsStr> = options.iter().map(OsStr::new).chain([pin.as_os_str()]).collect();
     start(layout, HELPER_DIRS[0], &find_pasta()?, &arguments)?;
     let deadline = Instant::now() + LINK_TIMEOUT;
@@ -101,8 +113,9 @@ fn start_pasta(layout: &Layout, fabric: &NetNs) -> Result<()> {
 
 fn find_pasta() -> Result<PathBuf> {
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let found =
-        std::env::split_paths(&search_path).map(|dir| dir.join("pasta")).find(|program| program.exists());
+    let found = std::env::split_paths(&search_path)
+        .map(|dir| dir.join("pasta"))
+        .find(|program| program.exists());
     found.context("pasta not found in PATH; install the passt package and restart the cluster")
 }
 
@@ -112,23 +125,29 @@ fn has_default_route() -> bool {
     routes.lines().skip(1).any(|route| route.split_whitespace().nth(1) == Some("00000000"))
 }
 
-/// Enables IP forwarding in the calling thread's network namespace, and masquerades traffic that leaves the
-/// local cluster's network.
+/// Enables IP forwarding in the calling thread's network namespace, and masquerades traffic that
+/// leaves the local cluster's network.
 fn enable_nat() -> Result<()> {
     fs::write("/proc/sys/net/ipv4/ip_forward", "1").context("failed to enable IP forwarding")?;
     let rules = format!(
         "table ip outside {{ }}\ndelete table ip outside\ntable ip outside {{\n chain leaving {{\n type nat hook postrouting priority \
          srcnat\n oifname != \"{SWITCH}\" masquerade\n }}\n}}\n"
     );
-    let mut nft =
-        Command::new("nft").args(["-f", "-"]).stdin(Stdio::piped()).spawn().context("failed to run nft")?;
+    let mut nft = Command::new("nft")
+        .args(["-f", "-"])
+        .stdin(Stdio::piped())
+        .spawn()
+        .context("failed to run nft")?;
     nft.stdin.take().context("stdin of nft is not piped")?.write_all(rules.as_bytes())?;
-    ensure!(nft.wait()?.success(), "nft rejected the masquerade rule for the cluster's outbound traffic");
+    ensure!(
+        nft.wait()?.success(),
+        "nft rejected the masquerade rule for the cluster's outbound traffic"
+    );
     Ok(())
 }
 
-/// Mounts a replacement `resolv.conf` in the calling thread's mount namespace. The host's file may name a
-/// resolver on the host's loopback, which other network namespaces can't reach.
+/// Mounts a replacement `resolv.conf` in the calling thread's mount namespace. The host's file may
+/// name a resolver on the host's loopback, which other network namespaces can't reach.
 fn replace_resolvers(layout: &Layout) -> Result<()> {
     let file = layout.dir.join(HELPER_DIRS[0]).join("resolv.conf");
     fs::write(&file, format!("nameserver {RESOLVER}\n"))

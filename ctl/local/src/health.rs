@@ -9,7 +9,8 @@ use anyhow::{Context, Result, bail};
 use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{
-    AddSchedulerRequest, BootstrapClusterRequest, Cluster, GetClusterRequest, ListNodesRequest, Liveness,
+    AddSchedulerRequest, BootstrapClusterRequest, Cluster, GetClusterRequest, ListNodesRequest,
+    Liveness,
 };
 use tonic::transport::{Channel, Endpoint};
 
@@ -82,11 +83,16 @@ struct SchedulerResponses {
 /// Checks the health of every member (simulated machine) of a local cluster once.
 pub(crate) async fn check_all(layout: &Layout) -> BTreeMap<Member, Health> {
     let responses = query_all(layout).await;
-    layout.members().into_iter().map(|member| (member, health(layout, member, &responses))).collect()
+    layout
+        .members()
+        .into_iter()
+        .map(|member| (member, health(layout, member, &responses)))
+        .collect()
 }
 
-/// Waits until all schedulers and nodes of a local cluster are healthy. Fails if one of their daemons exits
-/// or the timeout expires. Calls `on_progress` with the names of those that aren't ready yet.
+/// Waits until all schedulers and nodes of a local cluster are healthy. Fails if one of their
+/// daemons exits or the timeout expires. Calls `on_progress` with the names of those that aren't
+/// ready yet.
 pub(crate) async fn wait(
     layout: &Layout,
     timeout: Duration,
@@ -116,18 +122,24 @@ pub(crate) async fn wait(
 /// Bootstraps the Raft cluster on the first scheduler, or has an earlier scheduler add a later one.
 pub(crate) async fn join(layout: &Layout, scheduler: Member) -> Result<()> {
     wait_until_listening(layout, scheduler).await?;
-    let client = async |member| anyhow::Ok(ClusterServiceClient::new(connect(&layout.socket(member)).await?));
+    let client = async |member| {
+        anyhow::Ok(ClusterServiceClient::new(connect(&layout.socket(member)).await?))
+    };
     if scheduler.number == 1 {
-        let created = client(scheduler).await?.bootstrap_cluster(BootstrapClusterRequest::default()).await;
+        let created =
+            client(scheduler).await?.bootstrap_cluster(BootstrapClusterRequest::default()).await;
         return created.map(drop).context("failed to bootstrap the cluster");
     }
     let deadline = Instant::now() + START_TIMEOUT;
     // Some of the earlier schedulers may be starting, or may have been removed.
     let mut earlier = (1..scheduler.number).map(Member::scheduler).cycle();
     loop {
-        let request = AddSchedulerRequest { address: scheduler.listen().to_string(), validate_only: false };
+        let request =
+            AddSchedulerRequest { address: scheduler.listen().to_string(), validate_only: false };
         let add = async {
-            anyhow::Ok(client(earlier.next().unwrap_or(scheduler)).await?.add_scheduler(request).await?)
+            anyhow::Ok(
+                client(earlier.next().unwrap_or(scheduler)).await?.add_scheduler(request).await?,
+            )
         };
         match add.await {
             Ok(_) => return Ok(()),
@@ -185,7 +197,11 @@ fn health(layout: &Layout, member: Member, responses: &SchedulerResponses) -> He
 /// Returns a scheduler's health. A scheduler is healthy if it responds, votes and knows the leader.
 fn scheduler_health(number: u8, responses: &SchedulerResponses) -> Health {
     let Some(status) = responses.status.get(&number) else { return Health::NotReady };
-    if status.schedulers.iter().any(|scheduler| scheduler.id == u64::from(number) && scheduler.learner) {
+    if status
+        .schedulers
+        .iter()
+        .any(|scheduler| scheduler.id == u64::from(number) && scheduler.learner)
+    {
         return Health::NotReady;
     }
     match status.schedulers.iter().find(|scheduler| scheduler.leader) {
@@ -199,7 +215,9 @@ async fn query_all(layout: &Layout) -> SchedulerResponses {
     let mut responses = SchedulerResponses::default();
     for number in 1..=layout.schedulers {
         let socket = layout.socket(Member::scheduler(number));
-        if let Ok(Ok((status, nodes))) = tokio::time::timeout(STATUS_TIMEOUT, query(&socket, layout)).await {
+        if let Ok(Ok((status, nodes))) =
+            tokio::time::timeout(STATUS_TIMEOUT, query(&socket, layout)).await
+        {
             responses.status.insert(number, status);
             responses.nodes = nodes;
         }
@@ -210,11 +228,14 @@ async fn query_all(layout: &Layout) -> SchedulerResponses {
 /// Queries one scheduler for the cluster status and the names of the ready nodes.
 async fn query(socket: &Path, layout: &Layout) -> Result<(Cluster, Vec<String>)> {
     let channel = connect(socket).await?;
-    let status =
-        ClusterServiceClient::new(channel.clone()).get_cluster(GetClusterRequest {}).await?.into_inner();
+    let status = ClusterServiceClient::new(channel.clone())
+        .get_cluster(GetClusterRequest {})
+        .await?
+        .into_inner();
     // Hollow nodes would fill the first page.
     let names: Vec<String> = layout.members().iter().map(Member::to_string).collect();
-    let request = ListNodesRequest { filter: format!("name in ({})", names.join(",")), ..Default::default() };
+    let request =
+        ListNodesRequest { filter: format!("name in ({})", names.join(",")), ..Default::default() };
     let nodes = NodeServiceClient::new(channel).list_nodes(request).await?.into_inner().items;
     let ready = nodes.into_iter().filter(|node| node.liveness() == Liveness::Ready && !node.silent);
     Ok((status, ready.filter_map(|node| Some(node.metadata?.name)).collect()))
@@ -229,11 +250,13 @@ fn last_lines(log: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::v1::SchedulerStatus;
 
+    use super::*;
+
     fn response(leader: Option<u64>) -> Cluster {
-        let scheduler = |id| SchedulerStatus { id, leader: Some(id) == leader, ..SchedulerStatus::default() };
+        let scheduler =
+            |id| SchedulerStatus { id, leader: Some(id) == leader, ..SchedulerStatus::default() };
         Cluster { schedulers: (1..=3).map(scheduler).collect(), ..Cluster::default() }
     }
 
@@ -241,7 +264,10 @@ mod tests {
     fn scheduler_health_follows_its_own_status() {
         let check = |number: u8, status: Option<Cluster>, want: Health| {
             let status = status.map(|status| (number, status)).into_iter().collect();
-            assert_eq!(scheduler_health(number, &SchedulerResponses { status, nodes: Vec::new() }), want);
+            assert_eq!(
+                scheduler_health(number, &SchedulerResponses { status, nodes: Vec::new() }),
+                want
+            );
         };
         check(1, None, Health::NotReady);
         check(1, Some(response(None)), Health::NotReady);
@@ -252,7 +278,8 @@ mod tests {
     #[tokio::test]
     async fn unstarted_cluster_is_dead() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
+        let layout =
+            Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
         let health: Vec<Health> = check_all(&layout).await.into_values().collect();
         assert_eq!(health, [Health::Dead, Health::Dead, Health::None]);
         let error = wait(&layout, Duration::from_secs(5), &mut |_| ()).await.unwrap_err();

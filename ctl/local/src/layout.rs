@@ -1,13 +1,14 @@
-//! The names, addresses and directories of a local cluster. All are derived from the cluster's directory and
-//! its scheduler and node counts, so `down` can find whatever a crashed `up` left behind.
+//! The names, addresses and directories of a local cluster. All are derived from the cluster's
+//! directory and its scheduler and node counts, so `down` can find whatever a crashed `up` left
+//! behind.
 
-use dray_pki::authority::CLUSTER_KEY_FILE;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use anyhow::{Context, Result};
+use dray_pki::authority::CLUSTER_KEY_FILE;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
@@ -25,15 +26,16 @@ pub(crate) const CLUSTER_CIDR: &str = "10.88.0.0/16";
 /// Directory of the bind mounts that keep named network namespaces alive, shared with `ip netns`.
 pub(crate) const NETNS_DIR: &str = "/run/netns";
 
-/// Directory of the symlinks that record which local cluster owns which namespace and cgroup names; see
-/// [`super::owner`].
+/// Directory of the symlinks that record which local cluster owns which namespace and cgroup names;
+/// see [`super::owner`].
 const OWNERS_DIR: &str = "/run/dray-local";
 
-/// The runtime directory (`run_dir`) of each node agent in a local cluster. It is on a tmpfs in the node's
-/// own mount namespace.
+/// The runtime directory (`run_dir`) of each node agent in a local cluster. It is on a tmpfs in the
+/// node's own mount namespace.
 pub(crate) const RUN_DIR: &str = "/run/dray";
 
-/// The name of the network namespace with the bridge that connects all simulated machines of a local cluster.
+/// The name of the network namespace with the bridge that connects all simulated machines of a
+/// local cluster.
 const FABRIC: &str = "fabric";
 
 /// Prefix length of the underlay network that connects a local cluster's simulated machines.
@@ -56,7 +58,8 @@ pub struct Layout {
     pub schedulers: u8,
     /// Number of nodes.
     pub nodes: u8,
-    /// Whether each scheduler runs on the machine of the node with its number, at an address of its own.
+    /// Whether each scheduler runs on the machine of the node with its number, at an address of its
+    /// own.
     #[serde(default)]
     pub colocated: bool,
 }
@@ -81,7 +84,8 @@ pub struct Member {
 }
 
 impl fmt::Display for Member {
-    /// Formats the simulated machine's name, such as `node-2`, as used in `clusterctl local exec NAME`.
+    /// Formats the simulated machine's name, such as `node-2`, as used in
+    /// `clusterctl local exec NAME`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.role {
             Role::Scheduler => write!(f, "scheduler-{}", self.number),
@@ -92,7 +96,8 @@ impl fmt::Display for Member {
 }
 
 impl Member {
-    /// Parses the name of a local cluster's member, such as `node-2`. Doesn't check that the member exists.
+    /// Parses the name of a local cluster's member, such as `node-2`. Doesn't check that the member
+    /// exists.
     pub fn parse(name: &str) -> Option<Self> {
         let (role, number) = match name.split_once('-') {
             Some(("scheduler", number)) => (Role::Scheduler, number.parse().ok()?),
@@ -118,7 +123,8 @@ impl Member {
         self.role != Role::Client
     }
 
-    /// This simulated machine's IP address on the network that connects the local cluster's machines.
+    /// This simulated machine's IP address on the network that connects the local cluster's
+    /// machines.
     pub fn underlay(self) -> Ipv4Addr {
         let host = match self.role {
             Role::Scheduler => self.number,
@@ -139,8 +145,8 @@ impl Member {
 }
 
 impl Layout {
-    /// Returns all members (simulated machines) of the local cluster in start order: schedulers, nodes,
-    /// client.
+    /// Returns all members (simulated machines) of the local cluster in start order: schedulers,
+    /// nodes, client.
     pub fn members(&self) -> Vec<Member> {
         let schedulers = (1..=self.schedulers).map(Member::scheduler);
         let nodes = (1..=self.nodes).map(Member::node);
@@ -150,7 +156,8 @@ impl Layout {
 
     /// Returns the member whose network namespace and cable a member uses.
     pub fn machine(&self, member: Member) -> Member {
-        let is_guest = self.colocated && member.role == Role::Scheduler && member.number <= self.nodes;
+        let is_guest =
+            self.colocated && member.role == Role::Scheduler && member.number <= self.nodes;
         if is_guest { Member::node(member.number) } else { member }
     }
 
@@ -159,7 +166,8 @@ impl Layout {
         self.members().into_iter().filter(move |member| self.machine(*member) == machine)
     }
 
-    /// The directory that holds the configuration, certificates and data of one member of the local cluster.
+    /// The directory that holds the configuration, certificates and data of one member of the local
+    /// cluster.
     pub fn member_dir(&self, member: Member) -> PathBuf {
         self.dir.join(member.to_string())
     }
@@ -209,20 +217,20 @@ impl Layout {
         self.pins().join(format!("{member}.mnt"))
     }
 
-    /// The path of the bind mount that keeps a simulated machine's network namespace alive, usable with
-    /// `nsenter --net` and `ip netns`.
+    /// The path of the bind mount that keeps a simulated machine's network namespace alive, usable
+    /// with `nsenter --net` and `ip netns`.
     pub fn netns(&self, member: Member) -> PathBuf {
         self.netns_of(&self.machine(member).to_string())
     }
 
-    /// The path of the bind mount for the network namespace whose bridge connects all simulated machines of
-    /// the local cluster.
+    /// The path of the bind mount for the network namespace whose bridge connects all simulated
+    /// machines of the local cluster.
     pub(crate) fn fabric(&self) -> PathBuf {
         self.netns_of(FABRIC)
     }
 
-    /// Whether a file in [`NETNS_DIR`] names one of this local cluster's network namespaces, regardless of
-    /// how many schedulers and nodes the cluster currently has.
+    /// Whether a file in [`NETNS_DIR`] names one of this local cluster's network namespaces,
+    /// regardless of how many schedulers and nodes the cluster currently has.
     pub(crate) fn owns_netns(&self, file_name: &str) -> bool {
         let Some(name) = file_name.strip_prefix(&self.netns_prefix()) else { return false };
         name == FABRIC || Member::parse(name).is_some()
@@ -233,8 +241,8 @@ impl Layout {
         self.tag().map_or("dray-local".to_owned(), |tag| format!("dray-local-{tag}"))
     }
 
-    /// The marker file that reserves this local cluster's network namespace and cgroup names on the host; see
-    /// [`super::owner`].
+    /// The marker file that reserves this local cluster's network namespace and cgroup names on the
+    /// host; see [`super::owner`].
     pub(crate) fn owner_mark(&self) -> PathBuf {
         Path::new(OWNERS_DIR).join(self.tag().as_deref().unwrap_or("default"))
     }
@@ -247,9 +255,9 @@ impl Layout {
         self.tag().map_or("dray-".to_owned(), |tag| format!("dray-{tag}-"))
     }
 
-    /// Returns the tag that makes this local cluster's namespace and cgroup names unique on the host: 48 bits
-    /// of a hash of its directory's path. The cluster in the default directory has no tag, to keep its names
-    /// short.
+    /// Returns the tag that makes this local cluster's namespace and cgroup names unique on the
+    /// host: 48 bits of a hash of its directory's path. The cluster in the default directory has no
+    /// tag, to keep its names short.
     fn tag(&self) -> Option<String> {
         let hash = digest(&SHA256, self.dir.as_os_str().as_encoded_bytes());
         let tag = || hash.as_ref()[..6].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -257,8 +265,9 @@ impl Layout {
     }
 }
 
-/// Resolves symlinks in the path of a local cluster's directory, which need not exist. The cluster's
-/// namespace and cgroup names are derived from the resolved path, and the kernel lists mounts by it.
+/// Resolves symlinks in the path of a local cluster's directory, which need not exist. The
+/// cluster's namespace and cgroup names are derived from the resolved path, and the kernel lists
+/// mounts by it.
 pub(crate) fn resolve(dir: &Path) -> Result<PathBuf> {
     match (fs::canonicalize(dir), dir.parent(), dir.file_name()) {
         (Err(error), Some(parent), Some(name)) if error.kind() == io::ErrorKind::NotFound => {
@@ -269,22 +278,22 @@ pub(crate) fn resolve(dir: &Path) -> Result<PathBuf> {
     }
 }
 
-/// Lists the per-machine subdirectories, such as `node-2`, that exist in a local cluster's directory,
-/// regardless of the cluster's recorded size.
+/// Lists the per-machine subdirectories, such as `node-2`, that exist in a local cluster's
+/// directory, regardless of the cluster's recorded size.
 pub(crate) fn member_dirs(dir: &Path) -> Result<BTreeMap<Member, PathBuf>> {
     let member = |path: &Path| Member::parse(path.file_name()?.to_str()?);
     Ok(entries(dir)?.into_iter().filter_map(|path| Some((member(&path)?, path))).collect())
 }
 
-/// The API sockets of the schedulers in a local cluster's directory. The list is empty if the directory can't
-/// be read.
+/// The API sockets of the schedulers in a local cluster's directory. The list is empty if the
+/// directory can't be read.
 pub fn sockets(dir: &Path) -> Vec<PathBuf> {
     let members = member_dirs(dir).unwrap_or_default().into_values();
     members.map(|member| member.join(SOCKET)).filter(|socket| socket.exists()).collect()
 }
 
-/// The subdirectory of a local cluster's directory that holds the bind mounts that keep the nodes' mount
-/// namespaces alive.
+/// The subdirectory of a local cluster's directory that holds the bind mounts that keep the nodes'
+/// mount namespaces alive.
 pub(crate) fn pins_dir(dir: &Path) -> PathBuf {
     dir.join("ns")
 }
@@ -296,8 +305,9 @@ pub(crate) fn record_file(dir: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     fn layout(dir: &str) -> Layout {
         Layout { dir: dir.into(), schedulers: 3, nodes: 2, colocated: false }
@@ -309,7 +319,11 @@ mod tests {
             .members()
             .into_iter()
             .map(|member| {
-                format!("{member} {} {}", member.listen(), layout(DEFAULT_DIR).netns(member).display())
+                format!(
+                    "{member} {} {}",
+                    member.listen(),
+                    layout(DEFAULT_DIR).netns(member).display()
+                )
             })
             .collect();
         assert_eq!(
@@ -333,8 +347,10 @@ mod tests {
 
     #[test]
     fn largest_cluster_has_unique_addresses() {
-        let largest = Layout { schedulers: MAX_SCHEDULERS, nodes: MAX_NODES, ..layout(DEFAULT_DIR) };
-        let mut addresses: Vec<Ipv4Addr> = largest.members().into_iter().map(Member::underlay).collect();
+        let largest =
+            Layout { schedulers: MAX_SCHEDULERS, nodes: MAX_NODES, ..layout(DEFAULT_DIR) };
+        let mut addresses: Vec<Ipv4Addr> =
+            largest.members().into_iter().map(Member::underlay).collect();
         addresses.sort_unstable();
         addresses.dedup();
         assert_eq!(addresses.len(), largest.members().len());
@@ -342,7 +358,8 @@ mod tests {
 
     #[test]
     fn similar_directories_get_distinct_names() {
-        let names: BTreeSet<String> = (0..10_000).map(|n| layout(&format!("/tmp/c{n}")).cgroup()).collect();
+        let names: BTreeSet<String> =
+            (0..10_000).map(|n| layout(&format!("/tmp/c{n}")).cgroup()).collect();
         assert_eq!(names.len(), 10_000);
     }
 
@@ -351,8 +368,9 @@ mod tests {
         let default = layout(DEFAULT_DIR);
         let one = layout("/tmp/c1");
         let other = layout("/tmp/c2");
-        let node =
-            |layout: &Layout| layout.netns(Member::node(1)).file_name().unwrap().to_str().unwrap().to_owned();
+        let node = |layout: &Layout| {
+            layout.netns(Member::node(1)).file_name().unwrap().to_str().unwrap().to_owned()
+        };
         for (owner, name, owns) in [
             (&default, node(&default), true),
             (&default, node(&one), false),

@@ -8,10 +8,10 @@
 //!   api.sock in DIR             own mount namespace with its own /run, own bridge and VXLAN
 //! ```
 //!
-//! The host's network configuration isn't changed: `clusterctl` reaches the schedulers through Unix sockets
-//! in the cluster's directory. Everything that [`Cluster::up`] creates is either in that directory or has a
-//! name derived from it, and [`tear_down`] removes exactly those resources. `owner.rs` explains how name
-//! collisions between directories are handled.
+//! The host's network configuration isn't changed: `clusterctl` reaches the schedulers through Unix
+//! sockets in the cluster's directory. Everything that [`Cluster::up`] creates is either in that
+//! directory or has a name derived from it, and [`tear_down`] removes exactly those resources.
+//! `owner.rs` explains how name collisions between directories are handled.
 //!
 //! Errors are human-readable messages. Callers should print them, not match on them.
 
@@ -33,12 +33,6 @@ mod tests;
 mod tls;
 mod up;
 
-pub use self::binaries::Binaries;
-pub use self::down::{Retain, tear_down};
-pub use self::health::Health;
-pub use self::layout::{DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Role, sockets};
-pub use self::up::UpOptions;
-
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
@@ -47,8 +41,13 @@ use anyhow::{Context, Result, ensure};
 use dray_network::{NetNs, VirtualSwitch};
 use nix::sys::signal::Signal;
 
+pub use self::binaries::Binaries;
+pub use self::down::{Retain, tear_down};
+pub use self::health::Health;
+pub use self::layout::{DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Role, sockets};
 use self::process::Process;
 use self::state::ClusterRecord;
+pub use self::up::UpOptions;
 
 /// The observed state of a member (simulated machine) of a local cluster.
 #[derive(Debug)]
@@ -56,7 +55,8 @@ pub struct MemberState {
     pub health: Health,
     /// PID of the scheduler or node agent, if it is running.
     pub pid: Option<i32>,
-    /// Whether the simulated machine is connected to the local cluster's network, i.e. not partitioned.
+    /// Whether the simulated machine is connected to the local cluster's network, i.e. not
+    /// partitioned.
     pub is_connected: bool,
 }
 
@@ -72,8 +72,8 @@ impl Cluster {
         Ok(ClusterRecord::open(&layout::resolve(dir)?)?.map(|record| Self { record }))
     }
 
-    /// Starts the local cluster in `dir`, creating it if needed. Calls `on_progress` with a description of
-    /// each step.
+    /// Starts the local cluster in `dir`, creating it if needed. Calls `on_progress` with a
+    /// description of each step.
     pub async fn up(
         dir: &Path,
         options: &UpOptions,
@@ -83,8 +83,10 @@ impl Cluster {
         let dir = layout::resolve(dir)?;
         let _held = up::open_dir(&dir)?;
         let mut record = up::plan_cluster(&dir, ClusterRecord::open(&dir)?, options)?;
-        let removed =
-            health::check_all(&record.layout).await.into_iter().filter(|(_, is)| *is == Health::Removed);
+        let removed = health::check_all(&record.layout)
+            .await
+            .into_iter()
+            .filter(|(_, is)| *is == Health::Removed);
         record.removed.extend(removed.map(|(member, _)| member.number));
         up::bring_up(&record, binaries, on_progress).await?;
         while record.joined < record.layout.schedulers {
@@ -95,9 +97,14 @@ impl Cluster {
         Ok(Self { record })
     }
 
-    /// Waits until all schedulers and nodes of the local cluster are healthy. Fails if one of their daemons
-    /// exits or the timeout expires. Calls `on_progress` with the names of those that aren't ready yet.
-    pub async fn until_ready(&self, timeout: Duration, on_progress: &mut dyn FnMut(String)) -> Result<()> {
+    /// Waits until all schedulers and nodes of the local cluster are healthy. Fails if one of their
+    /// daemons exits or the timeout expires. Calls `on_progress` with the names of those that
+    /// aren't ready yet.
+    pub async fn until_ready(
+        &self,
+        timeout: Duration,
+        on_progress: &mut dyn FnMut(String),
+    ) -> Result<()> {
         health::wait(self.layout(), timeout, on_progress).await?;
         cgroup::lower_cpu_weight(&self.record.cgroups)
     }
@@ -126,8 +133,8 @@ impl Cluster {
         Ok(states)
     }
 
-    /// Starts one scheduler or node agent of the local cluster. Fails if it is already running. A scheduler
-    /// accepts connections when this returns.
+    /// Starts one scheduler or node agent of the local cluster. Fails if it is already running. A
+    /// scheduler accepts connections when this returns.
     pub async fn start(&self, member: Member, binaries: &Binaries) -> Result<()> {
         ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
         let started = up::start_member(self.layout(), member, binaries)?;
@@ -138,25 +145,26 @@ impl Cluster {
         Ok(())
     }
 
-    /// Simulates the reboot of a node: its tasks end, and its agent starts with only its data directory.
+    /// Simulates the reboot of a node: its tasks end, and its agent starts with only its data
+    /// directory.
     pub async fn reboot(&self, node: Member, binaries: &Binaries) -> Result<()> {
         reboot::reboot(&self.record, node, binaries).await
     }
 
-    /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits for the
-    /// process to exit.
+    /// Sends a signal to one scheduler or node agent of the local cluster. For SIGKILL, also waits
+    /// for the process to exit.
     pub fn signal(&self, member: Member, signal: Signal) -> Result<()> {
         ensure!(member.has_process(), "{member} runs neither a scheduler nor a node agent");
-        let process =
-            Process::of(self.layout(), member).with_context(|| format!("{member} is not running"))?;
+        let process = Process::of(self.layout(), member)
+            .with_context(|| format!("{member} is not running"))?;
         match signal {
             Signal::SIGKILL => process::kill(&[process]),
             other => process.signal(other).map(drop),
         }
     }
 
-    /// Partitions one simulated machine from the rest of the local cluster. Its packets are dropped, as if
-    /// its cable were unplugged.
+    /// Partitions one simulated machine from the rest of the local cluster. Its packets are
+    /// dropped, as if its cable were unplugged.
     pub async fn cut(&self, member: Member) -> Result<()> {
         Ok(self.wire().await?.cut(&self.layout().machine(member).to_string()).await?)
     }
@@ -170,9 +178,13 @@ impl Cluster {
         Ok(VirtualSwitch::ensure(&namespaces::ensure_netns(&self.layout().fabric())?).await?)
     }
 
-    /// Runs `work` on a new thread inside the namespaces of one of the local cluster's simulated machines.
-    /// Processes that `work` spawns inherit them.
-    pub fn inside<T: Send>(&self, member: Member, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    /// Runs `work` on a new thread inside the namespaces of one of the local cluster's simulated
+    /// machines. Processes that `work` spawns inherit them.
+    pub fn inside<T: Send>(
+        &self,
+        member: Member,
+        work: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
         namespaces::inside(self.layout(), member, work)
     }
 }

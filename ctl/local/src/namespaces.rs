@@ -1,9 +1,9 @@
 //! Creates, enters and removes the network and mount namespaces of a local cluster's members.
 //!
-//! Each namespace has a *pin*: a bind mount that keeps it alive without a process. Network namespaces are
-//! pinned where `ip netns` expects them. Node mount namespaces are pinned so that a restarted agent finds its
-//! `/run` and its containers' mounts intact. Those pins are on a private mount, because the kernel won't
-//! propagate a mount namespace file into another mount namespace.
+//! Each namespace has a *pin*: a bind mount that keeps it alive without a process. Network
+//! namespaces are pinned where `ip netns` expects them. Node mount namespaces are pinned so that a
+//! restarted agent finds its `/run` and its containers' mounts intact. Those pins are on a private
+//! mount, because the kernel won't propagate a mount namespace file into another mount namespace.
 
 use std::fs::{self, File};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -35,9 +35,9 @@ pub(crate) fn ensure_netns(pin: &Path) -> Result<NetNs> {
     Ok(namespace)
 }
 
-/// Removes bind mounts of namespaces, which destroys those namespaces that have no processes. If no network
-/// namespace remains, also unmounts `/run/netns`, which is remounted on demand. Tries every path and returns
-/// all failures.
+/// Removes bind mounts of namespaces, which destroys those namespaces that have no processes. If no
+/// network namespace remains, also unmounts `/run/netns`, which is remounted on demand. Tries every
+/// path and returns all failures.
 pub(crate) fn remove_pins(pins: &[PathBuf]) -> Result<Vec<anyhow::Error>> {
     let _held = lock_netns_dir()?;
     let failures = pins.iter().filter_map(|pin| remove_pin(pin).err()).collect();
@@ -60,20 +60,21 @@ fn remove_pin(pin: &Path) -> Result<()> {
     remove(pin)
 }
 
-/// Creates a node's mount namespace if it has none: a copy of the caller's, with a tmpfs on `/run`. Mounts in
-/// it don't propagate to the host.
+/// Creates a node's mount namespace if it has none: a copy of the caller's, with a tmpfs on `/run`.
+/// Mounts in it don't propagate to the host.
 pub(crate) fn ensure_mount_namespace(layout: &Layout, node: Member) -> Result<()> {
     let pin = layout.mount_pin(node);
     if is_mount_point(&pin)? {
         return Ok(());
     }
     ensure_private_mount(&layout.pins())?;
-    let namespace = on_thread(create_mount_namespace).context("failed to create a mount namespace")?;
+    let namespace =
+        on_thread(create_mount_namespace).context("failed to create a mount namespace")?;
     bind_namespace(&namespace, &pin)
 }
 
-/// Lists the bind mounts in `/run/netns` of a local cluster's network namespaces, regardless of the cluster's
-/// recorded size.
+/// Lists the bind mounts in `/run/netns` of a local cluster's network namespaces, regardless of the
+/// cluster's recorded size.
 pub(crate) fn find_netns(layout: &Layout) -> Result<Vec<PathBuf>> {
     let is_owned = |pin: &PathBuf| {
         pin.file_name().and_then(|name| name.to_str()).is_some_and(|name| layout.owns_netns(name))
@@ -83,14 +84,15 @@ pub(crate) fn find_netns(layout: &Layout) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Runs `work` on a new thread inside the namespaces of one of a local cluster's simulated machines.
-/// Processes that `work` spawns inherit them.
+/// Runs `work` on a new thread inside the namespaces of one of a local cluster's simulated
+/// machines. Processes that `work` spawns inherit them.
 pub(crate) fn inside<T: Send>(
     layout: &Layout,
     member: Member,
     work: impl FnOnce() -> Result<T> + Send,
 ) -> Result<T> {
-    let open = |pin: &Path| File::open(pin).with_context(|| format!("failed to open {}", pin.display()));
+    let open =
+        |pin: &Path| File::open(pin).with_context(|| format!("failed to open {}", pin.display()));
     let network = open(&layout.netns(member))?;
     let mounts = match member.role {
         Role::Node => Some(open(&layout.mount_pin(member))?),
@@ -107,8 +109,8 @@ pub(crate) fn inside<T: Send>(
     })
 }
 
-/// Runs `work` on a new thread outside of all simulated machines: in the host's mount namespace `mounts`, and in the
-/// network namespace of the switch.
+/// Runs `work` on a new thread outside of all simulated machines: in the host's mount namespace
+/// `mounts`, and in the network namespace of the switch.
 pub(crate) fn outside<T: Send>(
     layout: &Layout,
     mounts: &File,
@@ -123,15 +125,18 @@ pub(crate) fn outside<T: Send>(
     })
 }
 
-/// Thaws the volume file systems under `dir` in the mount namespace that is bind-mounted at `pin`. A killed
-/// node agent may have left a volume frozen, and the kernel would then never release its loop device.
+/// Thaws the volume file systems under `dir` in the mount namespace that is bind-mounted at `pin`.
+/// A killed node agent may have left a volume frozen, and the kernel would then never release its
+/// loop device.
 pub(crate) fn thaw_volumes(pin: &Path, dir: &Path) -> Result<()> {
     if !is_mount_point(pin)? {
         return Ok(());
     }
     on_thread(|| {
         join_mounts(&File::open(pin)?)?;
-        for point in mount_points()?.iter().filter(|point| point.starts_with(dir) && point.ends_with("files"))
+        for point in mount_points()?
+            .iter()
+            .filter(|point| point.starts_with(dir) && point.ends_with("files"))
         {
             let _no_volume = dray_volume::thaw(point);
         }
@@ -141,26 +146,28 @@ pub(crate) fn thaw_volumes(pin: &Path, dir: &Path) -> Result<()> {
 }
 
 fn join_mounts(namespace: &File) -> nix::Result<()> {
-    // setns(CLONE_NEWNS) fails for a thread that shares its root and working directory with other threads.
+    // setns(CLONE_NEWNS) fails for a thread that shares its root and working directory with other
+    // threads.
     unshare(CloneFlags::CLONE_FS)?;
     setns(namespace, CloneFlags::CLONE_NEWNS)
 }
 
-/// Moves the calling thread into a new mount namespace with its own `/run`. The mounts are slaves: a node's
-/// mounts don't propagate to the host, but the host's unmounts propagate to the node.
+/// Moves the calling thread into a new mount namespace with its own `/run`. The mounts are slaves:
+/// a node's mounts don't propagate to the host, but the host's unmounts propagate to the node.
 fn create_mount_namespace() -> Result<OwnedFd> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
         .context("failed to make / a slave mount")?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755")).context("failed to mount /run")?;
+    mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755"))
+        .context("failed to mount /run")?;
     fs::write(BOOT_ID_FILE, fs::read("/proc/sys/kernel/random/uuid")?)
         .context("failed to write a boot ID")?;
     Ok(File::open("/proc/thread-self/ns/mnt")?.into())
 }
 
-/// Makes `/run/netns` a shared mount, as `ip netns add` does, so that unmounting a network namespace there
-/// takes effect in all mount namespaces.
+/// Makes `/run/netns` a shared mount, as `ip netns add` does, so that unmounting a network
+/// namespace there takes effect in all mount namespaces.
 fn ensure_netns_dir() -> Result<()> {
     let dir = Path::new(NETNS_DIR);
     let share = || mount(NONE, dir, NONE, MsFlags::MS_SHARED | MsFlags::MS_REC, NONE);
@@ -198,14 +205,17 @@ fn unmount(path: &Path) -> Result<()> {
         match umount2(path, MntFlags::MNT_DETACH) {
             Ok(()) => {}
             Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
-            Err(errno) => return Err(errno).with_context(|| format!("failed to unmount {}", path.display())),
+            Err(errno) => {
+                return Err(errno).with_context(|| format!("failed to unmount {}", path.display()));
+            }
         }
     }
 }
 
 /// Unmounts everything at and below a directory, deepest first.
 pub(crate) fn unmount_below(dir: &Path) -> Result<()> {
-    let mut points: Vec<_> = mount_points()?.into_iter().filter(|point| point.starts_with(dir)).collect();
+    let mut points: Vec<_> =
+        mount_points()?.into_iter().filter(|point| point.starts_with(dir)).collect();
     points.sort_unstable();
     points.iter().rev().try_for_each(|point| unmount(point))
 }
@@ -215,15 +225,17 @@ fn is_mount_point(path: &Path) -> Result<bool> {
 }
 
 fn mount_points() -> Result<Vec<PathBuf>> {
-    let table =
-        fs::read_to_string("/proc/thread-self/mountinfo").context("failed to read the mount table")?;
+    let table = fs::read_to_string("/proc/thread-self/mountinfo")
+        .context("failed to read the mount table")?;
     Ok(dray_linux::mountinfo::mounts(&table).map(|mount| mount.point).collect())
 }
 
-/// Runs `work` on a temporary thread, so that it can switch namespaces without affecting the caller.
+/// Runs `work` on a temporary thread, so that it can switch namespaces without affecting the
+/// caller.
 fn on_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     thread::scope(|scope| {
-        let worker = thread::Builder::new().spawn_scoped(scope, work).context("failed to spawn a thread")?;
+        let worker =
+            thread::Builder::new().spawn_scoped(scope, work).context("failed to spawn a thread")?;
         worker.join().map_err(|_| anyhow!("the namespace worker thread panicked"))?
     })
 }

@@ -1,10 +1,11 @@
-//! Tracks which local cluster owns a set of network namespace and cgroup names, which are host-wide.
+//! Tracks which local cluster owns a set of network namespace and cgroup names, which are
+//! host-wide.
 //!
-//! A local cluster creates network namespaces and cgroups outside its directory, with names derived from the
-//! directory's path. In the unlikely case that two directories yield the same names, neither cluster may
-//! touch the other's resources. So a cluster first claims its names by creating a symlink in
-//! `/run/dray-local` that points to its directory. Creating a symlink is atomic, so only one of two
-//! concurrent claims succeeds.
+//! A local cluster creates network namespaces and cgroups outside its directory, with names derived
+//! from the directory's path. In the unlikely case that two directories yield the same names,
+//! neither cluster may touch the other's resources. So a cluster first claims its names by creating
+//! a symlink in `/run/dray-local` that points to its directory. Creating a symlink is atomic, so
+//! only one of two concurrent claims succeeds.
 //!
 //! `ls -l /run/dray-local` lists the local clusters of a machine.
 
@@ -17,8 +18,8 @@ use anyhow::{Context, Result, ensure};
 use super::layout::Layout;
 use crate::layout::record_file;
 
-/// Reserves a local cluster's network namespace and cgroup names on this host. Fails if a cluster in another
-/// directory owns them.
+/// Reserves a local cluster's network namespace and cgroup names on this host. Fails if a cluster
+/// in another directory owns them.
 pub(crate) fn claim(layout: &Layout) -> Result<()> {
     let mark = layout.owner_mark();
     let marks = mark.parent().unwrap_or(Path::new("/"));
@@ -30,17 +31,17 @@ pub(crate) fn claim(layout: &Layout) -> Result<()> {
     let owner = find_owner(layout)?.unwrap_or_else(|| layout.dir.clone());
     ensure!(
         owner == layout.dir,
-        "the namespace names for {} conflict with those of the local cluster in {other}; use another \
-        directory, or remove that cluster with `clusterctl local down --dir {other}`",
+        "the namespace names for {} conflict with those of the local cluster in {other}; use \
+         another directory, or remove that cluster with `clusterctl local down --dir {other}`",
         layout.dir.display(),
         other = owner.display(),
     );
     Ok(())
 }
 
-/// Whether the local cluster in `dir` owns the namespaces and cgroups named by `layout`. `layout` comes from
-/// the `cluster.json` in `dir`, and refers to another directory if `dir` was copied or moved after that file
-/// was written.
+/// Whether the local cluster in `dir` owns the namespaces and cgroups named by `layout`. `layout`
+/// comes from the `cluster.json` in `dir`, and refers to another directory if `dir` was copied or
+/// moved after that file was written.
 pub(crate) fn is_owner(dir: &Path, layout: &Layout) -> Result<bool> {
     Ok(match find_owner(layout)? {
         Some(owner) if owner != layout.dir => false,
@@ -53,8 +54,8 @@ pub(crate) fn is_owner(dir: &Path, layout: &Layout) -> Result<bool> {
     })
 }
 
-/// Returns the directory of the local cluster that has reserved `layout`'s namespace and cgroup names, or
-/// `None` if none has.
+/// Returns the directory of the local cluster that has reserved `layout`'s namespace and cgroup
+/// names, or `None` if none has.
 fn find_owner(layout: &Layout) -> Result<Option<PathBuf>> {
     let mark = layout.owner_mark();
     match fs::read_link(&mark) {

@@ -1,7 +1,8 @@
-//! Starts, tracks and stops the daemons of a local cluster, without ever signaling an unrelated process.
+//! Starts, tracks and stops the daemons of a local cluster, without ever signaling an unrelated
+//! process.
 //!
-//! A process is identified by its PID *and* start time, because the kernel reuses PIDs. Processes are never
-//! matched by name.
+//! A process is identified by its PID *and* start time, because the kernel reuses PIDs. Processes
+//! are never matched by name.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs;
@@ -40,8 +41,8 @@ pub(crate) struct Process {
 #[derive(Debug, Serialize, Deserialize)]
 struct ProcessRecord {
     process: Process,
-    /// The path that this `process.json` was originally written to, used to detect that its directory was
-    /// copied.
+    /// The path that this `process.json` was originally written to, used to detect that its
+    /// directory was copied.
     file: PathBuf,
 }
 
@@ -52,7 +53,8 @@ impl Process {
         (!['Z', 'X'].contains(&stat.state)).then_some(Self { pid, started: stat.starttime })
     }
 
-    /// Returns the process of a local cluster's scheduler or node agent, or `None` if it isn't running.
+    /// Returns the process of a local cluster's scheduler or node agent, or `None` if it isn't
+    /// running.
     pub(crate) fn of(layout: &Layout, member: Member) -> Option<Self> {
         Self::load(&layout.process_record(member)).filter(|process| process.is_alive())
     }
@@ -75,9 +77,9 @@ impl Process {
         }
     }
 
-    /// Reads a daemon's PID and start time from a `process.json` file, or returns `None` if the file is
-    /// missing or invalid. A file copied from another directory is invalid, because its process belongs to
-    /// the original local cluster. A file moved with its directory stays valid.
+    /// Reads a daemon's PID and start time from a `process.json` file, or returns `None` if the
+    /// file is missing or invalid. A file copied from another directory is invalid, because its
+    /// process belongs to the original local cluster. A file moved with its directory stays valid.
     pub(crate) fn load(file: &Path) -> Option<Self> {
         let text = fs::read(file).ok()?;
         let record: ProcessRecord = serde_json::from_slice(&text).ok()?;
@@ -147,7 +149,10 @@ pub(crate) fn kill(processes: &[Process]) -> Result<()> {
     }
     let timeout = Duration::from_secs(10);
     let pids: Vec<_> = processes.iter().map(|process| process.pid).collect();
-    ensure!(wait_gone(processes, timeout), "some of the processes {pids:?} still run 10s after SIGKILL");
+    ensure!(
+        wait_gone(processes, timeout),
+        "some of the processes {pids:?} still run 10s after SIGKILL"
+    );
     Ok(())
 }
 
@@ -162,13 +167,15 @@ fn wait_gone(processes: &[Process], timeout: Duration) -> bool {
     }
 }
 
-/// Lists all processes in the namespaces that are bind-mounted at `pins`, except the current process.
+/// Lists all processes in the namespaces that are bind-mounted at `pins`, except the current
+/// process.
 pub(crate) fn members_of(pins: &[PathBuf]) -> Result<Vec<Process>> {
     let wanted: Vec<_> = pins.iter().filter_map(|pin| identity(pin).ok()).collect();
     let mut found = Vec::new();
     for pid in all_pids()? {
         let ours = ["net", "mnt"].iter().any(|kind| {
-            identity(Path::new(&format!("/proc/{pid}/ns/{kind}"))).is_ok_and(|id| wanted.contains(&id))
+            identity(Path::new(&format!("/proc/{pid}/ns/{kind}")))
+                .is_ok_and(|id| wanted.contains(&id))
         });
         found.extend(Process::find(pid).filter(|_| ours));
     }
@@ -188,8 +195,9 @@ fn all_pids() -> Result<Vec<i32>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
 
     fn script(dir: &Path, text: &str) -> PathBuf {
         let file = dir.join("program");
@@ -206,7 +214,9 @@ mod tests {
         let arguments = ["--config", "/c.toml"].map(OsStr::new);
         let process = start(&program, &arguments, &log).unwrap();
         let deadline = Instant::now() + Duration::from_secs(5);
-        while fs::read_to_string(&log).unwrap() != "--config /c.toml\noops\n" && Instant::now() < deadline {
+        while fs::read_to_string(&log).unwrap() != "--config /c.toml\noops\n"
+            && Instant::now() < deadline
+        {
             thread::sleep(POLL_INTERVAL);
         }
         assert_eq!(fs::read_to_string(&log).unwrap(), "--config /c.toml\noops\n");

@@ -1,18 +1,26 @@
-//! Simulates the reboot of a node. All its processes, mounts and network state end, and only its data directory stays.
+//! Simulates the reboot of a node. All its processes, mounts and network state end, and only its
+//! data directory stays.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+
+use anyhow::{Context as _, Result, ensure};
+use dray_network::{NetNs, VirtualSwitch};
 
 use crate::binaries::Binaries;
 use crate::layout::{Layout, Member, Role};
 use crate::process::{self, Process};
 use crate::state::{self, ClusterRecord};
 use crate::{down, external, namespaces, up};
-use anyhow::{Context as _, Result, ensure};
-use dray_network::{NetNs, VirtualSwitch};
-use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::os::unix::fs::MetadataExt as _;
 
-/// Reboots a node. If this process runs on that node, starts another one outside of it, and returns at once.
-pub(crate) async fn reboot(record: &ClusterRecord, node: Member, binaries: &Binaries) -> Result<()> {
+/// Reboots a node. If this process runs on that node, starts another one outside of it, and returns
+/// at once.
+pub(crate) async fn reboot(
+    record: &ClusterRecord,
+    node: Member,
+    binaries: &Binaries,
+) -> Result<()> {
     let layout = &record.layout;
     ensure!(
         node.role == Role::Node,
@@ -39,8 +47,8 @@ pub(crate) async fn reboot(record: &ClusterRecord, node: Member, binaries: &Bina
     Ok(())
 }
 
-/// Opens the mount namespace of the user who has created the cluster, which is also the schedulers'. It stays
-/// usable if the scheduler exits.
+/// Opens the mount namespace of the user who has created the cluster, which is also the
+/// schedulers'. It stays usable if the scheduler exits.
 fn host_mounts(layout: &Layout) -> Option<File> {
     (1..=layout.schedulers)
         .filter_map(|number| Process::of(layout, Member::scheduler(number)))

@@ -1,6 +1,6 @@
-//! The persisted record of a local cluster, and the lock that prevents concurrent changes to the cluster.
+//! The persisted record of a local cluster, and the lock that prevents concurrent changes to the
+//! cluster.
 
-use crate::layout::record_file;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
@@ -15,9 +15,10 @@ use super::config::ClusterSettings;
 use super::files::replace;
 use super::layout::Layout;
 use super::{cgroup, owner};
+use crate::layout::record_file;
 
-/// The persisted description of a local cluster. Written before any resource is created, so that teardown can
-/// find everything.
+/// The persisted description of a local cluster. Written before any resource is created, so that
+/// teardown can find everything.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterRecord {
     /// The cluster's directory and size.
@@ -26,16 +27,17 @@ pub(crate) struct ClusterRecord {
     pub(crate) choices: ClusterSettings,
     /// The directories of the parent cgroup of all containers, one per cgroup hierarchy.
     pub(crate) cgroups: Vec<PathBuf>,
-    /// The number of schedulers that have joined the Raft cluster. None joins twice, even if its data is lost.
+    /// The number of schedulers that have joined the Raft cluster. None joins twice, even if its
+    /// data is lost.
     pub(crate) joined: u8,
     /// The schedulers that are known to have been removed, which `up` no longer starts.
     pub(crate) removed: BTreeSet<u8>,
 }
 
 impl ClusterRecord {
-    /// Reads the description (`cluster.json`) of the local cluster in `dir`, or returns `None` if there is
-    /// none. If the directory was copied or moved, the cluster gets new namespace and cgroup names derived
-    /// from the new path.
+    /// Reads the description (`cluster.json`) of the local cluster in `dir`, or returns `None` if
+    /// there is none. If the directory was copied or moved, the cluster gets new namespace and
+    /// cgroup names derived from the new path.
     pub(crate) fn open(dir: &Path) -> Result<Option<Self>> {
         let Some(record) = Self::load(dir)? else { return Ok(None) };
         if record.layout.dir == dir { Ok(Some(record)) } else { record.relocated_to(dir).map(Some) }
@@ -44,8 +46,8 @@ impl ClusterRecord {
     fn relocated_to(self, dir: &Path) -> Result<Self> {
         ensure!(
             !owner::is_owner(dir, &self.layout)?,
-            "{here} was moved from {before} while its cluster was running; stop the cluster with `clusterctl local down \
-            --keep-data --dir {here}`",
+            "{here} was moved from {before} while its cluster was running; stop the cluster with \
+             `clusterctl local down --keep-data --dir {here}`",
             here = dir.display(),
             before = self.layout.dir.display(),
         );
@@ -55,16 +57,22 @@ impl ClusterRecord {
         Ok(Self { layout, choices, cgroups: location.dirs, ..self })
     }
 
-    /// Returns the description of an empty local cluster, as a placeholder for a directory that has no valid
-    /// `cluster.json`.
+    /// Returns the description of an empty local cluster, as a placeholder for a directory that has
+    /// no valid `cluster.json`.
     pub(crate) fn without_members(dir: &Path) -> Result<Self> {
         let layout = Layout { dir: dir.to_owned(), schedulers: 0, nodes: 0, colocated: false };
         let cgroups = cgroup::locate(&layout.cgroup())?.dirs;
-        Ok(Self { layout, choices: ClusterSettings::default(), cgroups, joined: 0, removed: BTreeSet::new() })
+        Ok(Self {
+            layout,
+            choices: ClusterSettings::default(),
+            cgroups,
+            joined: 0,
+            removed: BTreeSet::new(),
+        })
     }
 
-    /// Reads the local cluster's `cluster.json` in `dir` without adjusting it for a moved directory. Returns
-    /// `None` if there is none.
+    /// Reads the local cluster's `cluster.json` in `dir` without adjusting it for a moved
+    /// directory. Returns `None` if there is none.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>> {
         let file = record_file(dir);
         let bytes = match fs::read(&file) {
@@ -82,13 +90,14 @@ impl ClusterRecord {
     }
 }
 
-/// Path of the lock file that prevents concurrent changes to the local cluster in `dir`; see [`lock`].
+/// Path of the lock file that prevents concurrent changes to the local cluster in `dir`; see
+/// [`lock`].
 pub(crate) fn lock_file(dir: &Path) -> PathBuf {
     dir.join("cluster.lock")
 }
 
-/// Locks the cluster in `dir`, which must exist. Fails immediately if another command holds the lock.
-/// While the lock is held, other commands that modify the cluster fail.
+/// Locks the cluster in `dir`, which must exist. Fails immediately if another command holds the
+/// lock. While the lock is held, other commands that modify the cluster fail.
 pub(crate) fn lock(dir: &Path) -> Result<Flock<File>> {
     let file = lock_file(dir);
     let open = File::create(&file).with_context(|| format!("failed to open {}", file.display()))?;
@@ -96,11 +105,14 @@ pub(crate) fn lock(dir: &Path) -> Result<Flock<File>> {
         Ok(file) => Ok(file),
         Err((_, Errno::EWOULDBLOCK)) => {
             bail!(
-                "another `clusterctl local` command is modifying the cluster in {}; retry when it has finished",
+                "another `clusterctl local` command is modifying the cluster in {}; retry when it \
+                 has finished",
                 dir.display()
             )
         }
-        Err((_, errno)) => Err(anyhow!(errno)).with_context(|| format!("failed to lock {}", file.display())),
+        Err((_, errno)) => {
+            Err(anyhow!(errno)).with_context(|| format!("failed to lock {}", file.display()))
+        }
     }
 }
 
@@ -112,7 +124,9 @@ mod tests {
     fn lock_is_exclusive() {
         let dir = tempfile::tempdir().unwrap();
         let held = lock(dir.path()).unwrap();
-        assert!(lock(dir.path()).unwrap_err().to_string().starts_with("another `clusterctl local`"));
+        assert!(
+            lock(dir.path()).unwrap_err().to_string().starts_with("another `clusterctl local`")
+        );
         drop(held);
         lock(dir.path()).unwrap();
     }
@@ -121,7 +135,8 @@ mod tests {
     fn record_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(ClusterRecord::load(dir.path()).unwrap(), None);
-        let layout = Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2, colocated: false };
+        let layout =
+            Layout { dir: dir.path().to_owned(), schedulers: 3, nodes: 2, colocated: false };
         let record = ClusterRecord {
             layout,
             choices: ClusterSettings::default(),

@@ -67,7 +67,11 @@ impl Cluster {
         let netns = namespaces::find_netns(self.layout()).unwrap();
         traces.extend(netns.iter().map(|pin| pin.display().to_string()));
         traces.extend(
-            self.record.cgroups.iter().filter(|dir| dir.exists()).map(|dir| dir.display().to_string()),
+            self.record
+                .cgroups
+                .iter()
+                .filter(|dir| dir.exists())
+                .map(|dir| dir.display().to_string()),
         );
         traces
     }
@@ -83,8 +87,11 @@ impl Drop for Cluster {
 async fn up_and_down_leave_nothing_behind() {
     let cluster = Cluster::up().await;
     let members = cluster.layout().members();
-    let processes: Vec<Process> =
-        members.iter().filter(|member| member.has_process()).map(|&member| cluster.process(member)).collect();
+    let processes: Vec<Process> = members
+        .iter()
+        .filter(|member| member.has_process())
+        .map(|&member| cluster.process(member))
+        .collect();
     assert!(processes.len() == 3 && processes.iter().all(|process| process.is_alive()));
 
     cluster.up_again().await;
@@ -108,7 +115,8 @@ async fn members_share_network_and_nodes_have_private_run() {
     let node = Member::node(1);
     let scheduler = Member::scheduler(1);
     let listener =
-        namespaces::inside(layout, scheduler, || Ok(TcpListener::bind(scheduler.listen())?)).unwrap();
+        namespaces::inside(layout, scheduler, || Ok(TcpListener::bind(scheduler.listen())?))
+            .unwrap();
     let near = namespaces::inside(layout, node, || {
         fs::write("/run/mark", "node-1")?;
         Ok(TcpStream::connect(scheduler.listen())?)
@@ -119,8 +127,9 @@ async fn members_share_network_and_nodes_have_private_run() {
     drop(near);
     assert_eq!(far.read(&mut [0]).unwrap(), 0);
 
-    let seen_by =
-        |member| namespaces::inside(layout, member, || Ok(Path::new("/run/mark").exists())).unwrap();
+    let seen_by = |member| {
+        namespaces::inside(layout, member, || Ok(Path::new("/run/mark").exists())).unwrap()
+    };
     assert!(seen_by(node) && !seen_by(Member::node(2)) && !seen_by(scheduler));
     // A node's /run survives an agent restart.
     process::kill(&[cluster.process(node)]).unwrap();
@@ -142,7 +151,8 @@ async fn kept_data_survives_restart() {
     cluster.down(Retain::Data);
     assert_eq!(cluster.leftovers(), [""; 0]);
     let kept =
-        plan_cluster(&layout.dir, ClusterRecord::load(&layout.dir).unwrap(), &UpOptions::default()).unwrap();
+        plan_cluster(&layout.dir, ClusterRecord::load(&layout.dir).unwrap(), &UpOptions::default())
+            .unwrap();
     assert_eq!(kept, cluster.record);
     cluster.up_again().await;
     assert_eq!(fs::read_to_string(&data).unwrap(), "entries");
@@ -154,7 +164,8 @@ async fn down_removes_untracked_resources() {
     let cluster = Cluster::up().await;
     let layout = cluster.layout();
     let node = Member::node(1);
-    // A daemon without a record, a shell in a namespace, a stray mount and a container's frozen cgroup.
+    // A daemon without a record, a shell in a namespace, a stray mount and a container's frozen
+    // cgroup.
     let daemon = cluster.process(node);
     fs::remove_file(layout.process_record(node)).unwrap();
     let mut shell = namespaces::inside(layout, Member::scheduler(1), || {
@@ -218,8 +229,8 @@ async fn concurrent_clusters_are_independent() {
     assert_eq!(other.leftovers(), [""; 0]);
 }
 
-/// No two directories are known to yield the same names, so this test fakes a collision by reassigning the
-/// ownership marker.
+/// No two directories are known to yield the same names, so this test fakes a collision by
+/// reassigning the ownership marker.
 #[tokio::test]
 async fn name_collision_is_rejected_and_owner_untouched() {
     let cluster = Cluster::up().await;
@@ -237,7 +248,10 @@ async fn name_collision_is_rejected_and_owner_untouched() {
     let held = open_dir(home).unwrap();
     let refused = bring_up(&cluster.record, &cluster.binaries, &mut |_| ()).await.unwrap_err();
     drop(held);
-    assert!(refused.to_string().contains(&format!("the local cluster in {}", other.display())), "{refused}");
+    assert!(
+        refused.to_string().contains(&format!("the local cluster in {}", other.display())),
+        "{refused}"
+    );
     cluster.down(Retain::Nothing);
     assert!(!home.exists());
     assert!(processes.iter().all(|process| process.is_alive()));
@@ -264,7 +278,10 @@ async fn copied_directory_is_independent_of_original() {
 
     tear_down(&copy, Retain::Nothing, &mut |_| ()).unwrap();
     assert!(!copy.exists());
-    assert!(cluster.process(Member::scheduler(1)).is_alive() && cluster.process(Member::node(1)).is_alive());
+    assert!(
+        cluster.process(Member::scheduler(1)).is_alive()
+            && cluster.process(Member::node(1)).is_alive()
+    );
     assert_eq!(namespaces::find_netns(cluster.layout()).unwrap().len(), 5);
 }
 
@@ -272,8 +289,8 @@ async fn copied_directory_is_independent_of_original() {
 async fn moved_directory_keeps_its_cluster() {
     let mut cluster = Cluster::up().await;
     let process = cluster.process(Member::scheduler(1));
-    // The helper processes are outside the cluster's namespaces, so they can be found only through their
-    // records.
+    // The helper processes are outside the cluster's namespaces, so they can be found only through
+    // their records.
     let outside = super::external::HELPER_DIRS
         .map(|dir| Process::load(&cluster.layout().dir.join(dir).join("process.json")));
     let moved = cluster.dir.path().join("moved");
@@ -293,8 +310,8 @@ async fn moved_directory_keeps_its_cluster() {
 #[test]
 fn down_ignores_directory_without_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let files =
-        ["logs/mine", "admin/mine", "node-1/mine", "ns/mine", "lock"].map(|name| dir.path().join(name));
+    let files = ["logs/mine", "admin/mine", "node-1/mine", "ns/mine", "lock"]
+        .map(|name| dir.path().join(name));
     for file in &files {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, "").unwrap();

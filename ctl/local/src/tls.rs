@@ -1,11 +1,14 @@
-//! Creates the cluster key of a local cluster, and the first certificates of its nodes and its admin.
+//! Creates the cluster key of a local cluster, and the first certificates of its nodes and its
+//! admin.
 
-use super::layout::{Layout, Member, Role};
+use std::time::Duration;
+
 use anyhow::Result;
 use dray_model::object::user::FIRST_ADMIN;
 use dray_pki::authority::{CertificateSubject, ClusterKey};
 use dray_pki::tls::{CertificateFiles, Credentials, Peer};
-use std::time::Duration;
+
+use super::layout::{Layout, Member, Role};
 
 /// The lifetime of the first certificates. The leader replaces the nodes' with shorter ones.
 const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
@@ -13,8 +16,9 @@ const LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Creates the cluster key and any missing certificates.
 pub(crate) fn ensure_certificates(layout: &Layout) -> Result<()> {
     let key = ensure_key(layout)?;
-    let issue =
-        |peer, files| anyhow::Ok(key.credentials(&CertificateSubject::new(peer, LIFETIME))?.save(&files)?);
+    let issue = |peer, files| {
+        anyhow::Ok(key.credentials(&CertificateSubject::new(peer, LIFETIME))?.save(&files)?)
+    };
     for node in layout.members().into_iter().filter(|member| member.role == Role::Node) {
         let files = CertificateFiles::in_dir(&layout.member_dir(node).join("tls"));
         if !files.cert.exists() {
@@ -29,7 +33,8 @@ pub(crate) fn ensure_certificates(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Returns the newest key, which after a rotation is a scheduler's, and gives it to the schedulers that have none.
+/// Returns the newest key, which after a rotation is a scheduler's, and gives it to the schedulers
+/// that have none.
 fn ensure_key(layout: &Layout) -> Result<ClusterKey> {
     let mut newest = ClusterKey::ensure(&layout.cluster_key())?;
     let files = (1..=layout.schedulers).map(|number| layout.key_file(Member::scheduler(number)));
@@ -49,13 +54,15 @@ fn ensure_key(layout: &Layout) -> Result<ClusterKey> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
+
+    use super::*;
 
     #[test]
     fn certificates_are_issued_once_and_load() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
+        let layout =
+            Layout { dir: dir.path().to_owned(), schedulers: 1, nodes: 1, colocated: false };
         ensure_certificates(&layout).unwrap();
         let tls = layout.member_dir(Member::node(1)).join("tls");
         let file = |name: &str| tls.join(name);

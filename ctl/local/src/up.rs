@@ -1,9 +1,9 @@
-//! Starts a local cluster: creates its certificates, configuration and namespaces, and starts its daemons.
+//! Starts a local cluster: creates its certificates, configuration and namespaces, and starts its
+//! daemons.
 //!
-//! Every step is idempotent, so the same command creates a cluster, restarts a stopped one with its data,
-//! adds schedulers and nodes, or resumes an interrupted `up`.
+//! Every step is idempotent, so the same command creates a cluster, restarts a stopped one with its
+//! data, adds schedulers and nodes, or resumes an interrupted `up`.
 
-use crate::binaries::Binaries;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
@@ -20,6 +20,7 @@ use super::layout::{Layout, Member, Role, UNDERLAY_PREFIX};
 use super::process::{self, Process};
 use super::state::{self, ClusterRecord};
 use super::{cgroup, external, namespaces, owner, tls};
+use crate::binaries::Binaries;
 
 /// Default number of schedulers in a new local cluster.
 const DEFAULT_SCHEDULERS: u8 = 3;
@@ -27,16 +28,16 @@ const DEFAULT_NODES: u8 = 3;
 const DEFAULT_NODE_CPU: &str = "2000m";
 const DEFAULT_NODE_MEMORY: &str = "4Gi";
 
-/// Options for starting a local cluster. For a field that is `None`, an existing cluster keeps its value and
-/// a new one uses the default.
+/// Options for starting a local cluster. For a field that is `None`, an existing cluster keeps its
+/// value and a new one uses the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpOptions {
     /// Number of schedulers.
     pub schedulers: Option<u8>,
     /// Number of nodes.
     pub nodes: Option<u8>,
-    /// Number of additional hollow (simulated) nodes, for scalability tests. A hollow node stays connected to
-    /// a scheduler but runs no containers.
+    /// Number of additional hollow (simulated) nodes, for scalability tests. A hollow node stays
+    /// connected to a scheduler but runs no containers.
     pub hollow: Option<u32>,
     /// Entries for the `timing` section of the scheduler configuration.
     pub timing: Option<Vec<(String, u64)>>,
@@ -54,8 +55,8 @@ pub struct UpOptions {
     pub colocated: bool,
 }
 
-/// Computes the desired size and settings of a local cluster from its existing description, if any, and the
-/// user's options.
+/// Computes the desired size and settings of a local cluster from its existing description, if any,
+/// and the user's options.
 pub(crate) fn plan_cluster(
     dir: &Path,
     existing: Option<ClusterRecord>,
@@ -66,8 +67,8 @@ pub(crate) fn plan_cluster(
     let wanted = (options.schedulers.unwrap_or(schedulers), options.nodes.unwrap_or(nodes));
     if wanted.0 < schedulers || wanted.1 < nodes {
         bail!(
-            "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, and can only grow; \
-            remove it first with `clusterctl local down`",
+            "cannot resize the cluster in {}: it has {schedulers} schedulers and {nodes} nodes, \
+             and can only grow; remove it first with `clusterctl local down`",
             dir.display(),
         );
     }
@@ -77,8 +78,8 @@ pub(crate) fn plan_cluster(
     );
     if options.timing.as_ref().is_some_and(|timing| *timing != record.choices.timing) {
         bail!(
-            "cannot change the timing of the existing cluster in {}: schedulers with different timing could run a \
-            task twice; remove the cluster first with `clusterctl local down`",
+            "cannot change the timing of the existing cluster in {}: schedulers with different \
+             timing could run a task twice; remove the cluster first with `clusterctl local down`",
             dir.display(),
         );
     }
@@ -103,7 +104,13 @@ fn new_cluster(dir: &Path, options: &UpOptions) -> Result<ClusterRecord> {
     };
     apply_options(&mut choices, options);
     choices.timing = config::timing(options.timing.as_deref().unwrap_or_default(), choices.hollow);
-    Ok(ClusterRecord { layout, choices, cgroups: location.dirs, joined: 0, removed: BTreeSet::new() })
+    Ok(ClusterRecord {
+        layout,
+        choices,
+        cgroups: location.dirs,
+        joined: 0,
+        removed: BTreeSet::new(),
+    })
 }
 
 fn apply_options(choices: &mut ClusterSettings, options: &UpOptions) {
@@ -116,8 +123,8 @@ fn apply_options(choices: &mut ClusterSettings, options: &UpOptions) {
     choices.memory = memory.unwrap_or_else(|| std::mem::take(&mut choices.memory));
 }
 
-/// Creates the local cluster's missing certificates, configuration files and namespaces, and starts the
-/// daemons that aren't running. Calls `on_progress` with a description of each step.
+/// Creates the local cluster's missing certificates, configuration files and namespaces, and starts
+/// the daemons that aren't running. Calls `on_progress` with a description of each step.
 pub(crate) async fn bring_up(
     record: &ClusterRecord,
     binaries: &Binaries,
@@ -125,7 +132,8 @@ pub(crate) async fn bring_up(
 ) -> Result<()> {
     let layout = &record.layout;
     owner::claim(layout)?;
-    // Persist the record before creating anything, so that `down` finds everything if a later step fails.
+    // Persist the record before creating anything, so that `down` finds everything if a later step
+    // fails.
     record.store()?;
     on_progress("generating certificates and configuration".to_owned());
     write_files(record, binaries)?;
@@ -133,7 +141,8 @@ pub(crate) async fn bring_up(
     for member in layout.members().into_iter().filter(|member| layout.machine(*member) == *member) {
         connect(layout, member).await?;
     }
-    let joined = if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
+    let joined =
+        if record.choices.is_isolated { Ok(()) } else { external::join(layout, binaries).await };
     let is_removed =
         |member: &Member| member.role == Role::Scheduler && record.removed.contains(&member.number);
     for member in layout.members().into_iter().filter(|member| !is_removed(member)) {
@@ -147,15 +156,23 @@ pub(crate) async fn bring_up(
     Ok(())
 }
 
-/// Starts the daemon of one member (simulated machine) of a local cluster. Returns `None` if it is already
-/// running or the member has no daemon.
-pub(crate) fn start_member(layout: &Layout, member: Member, binaries: &Binaries) -> Result<Option<Process>> {
+/// Starts the daemon of one member (simulated machine) of a local cluster. Returns `None` if it is
+/// already running or the member has no daemon.
+pub(crate) fn start_member(
+    layout: &Layout,
+    member: Member,
+    binaries: &Binaries,
+) -> Result<Option<Process>> {
     let program = binaries.of(member.role);
     // The client member has a daemon, and so a config file, only if the cluster has hollow nodes.
     if Process::of(layout, member).is_some() || !layout.config(member).exists() {
         return Ok(None);
     }
-    ensure!(program.exists(), "{} not found; build it, or install it next to clusterctl", program.display());
+    ensure!(
+        program.exists(),
+        "{} not found; build it, or install it next to clusterctl",
+        program.display()
+    );
     let config = layout.config(member);
     let log = layout.log(member);
     let arguments = [OsStr::new("--config"), config.as_os_str()];
@@ -180,7 +197,8 @@ fn write_files(record: &ClusterRecord, binaries: &Binaries) -> Result<()> {
     let layout = &record.layout;
     create_private_dir(&layout.dir.join("logs"))?;
     for member in layout.members() {
-        let Some(text) = config::config(layout, member, &record.choices, &binaries.clusterctl) else {
+        let Some(text) = config::config(layout, member, &record.choices, &binaries.clusterctl)
+        else {
             continue;
         };
         create_private_dir(&layout.data_dir(member))?;
@@ -197,9 +215,15 @@ pub(crate) async fn connect(layout: &Layout, member: Member) -> Result<()> {
     let wire = VirtualSwitch::ensure(&namespaces::ensure_netns(&layout.fabric())?).await?;
     let machine = namespaces::ensure_netns(&layout.netns(member))?;
     // The first address is the machine's primary one.
-    for own in [member].into_iter().chain(layout.members_on(member).filter(|guest| *guest != member)) {
-        wire.ensure_cable(&member.to_string(), &machine, Ipv4Net::new(own.underlay(), UNDERLAY_PREFIX)?)
-            .await?;
+    for own in
+        [member].into_iter().chain(layout.members_on(member).filter(|guest| *guest != member))
+    {
+        wire.ensure_cable(
+            &member.to_string(),
+            &machine,
+            Ipv4Net::new(own.underlay(), UNDERLAY_PREFIX)?,
+        )
+        .await?;
     }
     if member.role == Role::Node {
         namespaces::ensure_mount_namespace(layout, member)?;
@@ -219,12 +243,14 @@ mod tests {
     #[test]
     fn new_cluster_uses_defaults_and_existing_keeps_settings() {
         let dir = Path::new("/tmp/a-cluster");
-        let first = plan_cluster(dir, None, &UpOptions { nodes: Some(2), ..UpOptions::default() }).unwrap();
+        let first =
+            plan_cluster(dir, None, &UpOptions { nodes: Some(2), ..UpOptions::default() }).unwrap();
         assert_eq!((first.layout.schedulers, first.layout.nodes), (DEFAULT_SCHEDULERS, 2));
         assert_eq!(first.choices.memory, DEFAULT_NODE_MEMORY);
         assert_eq!(plan_cluster(dir, Some(first.clone()), &UpOptions::default()).unwrap(), first);
 
-        let options = UpOptions { nodes: Some(4), cpu: Some("500m".to_owned()), ..UpOptions::default() };
+        let options =
+            UpOptions { nodes: Some(4), cpu: Some("500m".to_owned()), ..UpOptions::default() };
         let grown = plan_cluster(dir, Some(first), &options).unwrap();
         assert_eq!((grown.layout.nodes, grown.choices.cpu.as_str()), (4, "500m"));
         assert_eq!(grown.choices.memory, DEFAULT_NODE_MEMORY);
@@ -234,14 +260,24 @@ mod tests {
     fn timing_is_immutable() {
         let dir = Path::new("/tmp/a-cluster");
         let record = plan_cluster(dir, None, &UpOptions::default()).unwrap();
-        let grown =
-            plan_cluster(dir, Some(record.clone()), &UpOptions { hollow: Some(9), ..UpOptions::default() })
-                .unwrap();
+        let grown = plan_cluster(
+            dir,
+            Some(record.clone()),
+            &UpOptions { hollow: Some(9), ..UpOptions::default() },
+        )
+        .unwrap();
         assert_eq!((grown.choices.hollow, grown.choices.timing), (9, Vec::new()));
-        let other = UpOptions { timing: Some(vec![("lease_ms".to_owned(), 9_000)]), ..UpOptions::default() };
+        let other = UpOptions {
+            timing: Some(vec![("lease_ms".to_owned(), 9_000)]),
+            ..UpOptions::default()
+        };
         assert!(plan_cluster(dir, Some(record), &other).is_err());
         assert_eq!(
-            plan_cluster(dir, None, &UpOptions { hollow: Some(9), ..other }).unwrap().choices.timing.len(),
+            plan_cluster(dir, None, &UpOptions { hollow: Some(9), ..other })
+                .unwrap()
+                .choices
+                .timing
+                .len(),
             1
         );
     }

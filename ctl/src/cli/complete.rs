@@ -1,19 +1,22 @@
-//! Shell completion of the names of tasks, nodes and other cluster objects. An argument's placeholder in the
-//! help text, such as `TASK`, selects which names are offered.
+//! Shell completion of the names of tasks, nodes and other cluster objects. An argument's
+//! placeholder in the help text, such as `TASK`, selects which names are offered.
+
+use std::time::Duration;
+
+use clap::{Arg, Command, CommandFactory, FromArgMatches};
+use clap_complete::{ArgValueCandidates, CompletionCandidate};
 
 use super::Cli;
 use crate::connection::Connection;
 use crate::context::{self, ClientConfig};
 use crate::object::{self, ObjectKind};
 use crate::output::Scope;
-use clap::{Arg, Command, CommandFactory, FromArgMatches};
-use clap_complete::{ArgValueCandidates, CompletionCandidate};
-use std::time::Duration;
 
 /// Timeout for fetching object names from the cluster during shell completion.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the clap definition of `clusterctl`, with shell completion candidates attached to its arguments.
+/// Returns the clap definition of `clusterctl`, with shell completion candidates attached to its
+/// arguments.
 pub(crate) fn command() -> Command {
     with_candidates(Cli::command())
 }
@@ -37,16 +40,18 @@ fn add_candidates(arg: Arg) -> Arg {
         "TASK|NODE" => {
             Box::new(|| [ObjectKind::Task, ObjectKind::Node].into_iter().flat_map(names).collect())
         }
-        "TASK|WORKLOAD" => {
-            Box::new(|| [ObjectKind::Task, ObjectKind::Workload].into_iter().flat_map(names).collect())
-        }
+        "TASK|WORKLOAD" => Box::new(|| {
+            [ObjectKind::Task, ObjectKind::Workload].into_iter().flat_map(names).collect()
+        }),
         name if name.contains("KIND") => Box::new(kinds_or_names),
         name => match name.parse() {
             Ok(kind) => Box::new(move || names(kind)),
             Err(_) => return arg,
         },
     };
-    arg.add(ArgValueCandidates::new(move || list().into_iter().map(CompletionCandidate::new).collect()))
+    arg.add(ArgValueCandidates::new(move || {
+        list().into_iter().map(CompletionCandidate::new).collect()
+    }))
 }
 
 /// The words of the line that is being completed. The shell passes them after `--`.
@@ -55,8 +60,8 @@ fn typed_words() -> Vec<String> {
     words.skip_while(|word| word != "--").skip(1).collect()
 }
 
-/// Returns shell completion candidates: the object kinds (`tasks`, `nodes`, ...), or, if a kind was already
-/// typed, the names of the objects of that kind.
+/// Returns shell completion candidates: the object kinds (`tasks`, `nodes`, ...), or, if a kind was
+/// already typed, the names of the objects of that kind.
 fn kinds_or_names() -> Vec<String> {
     let words = typed_words();
     let complete_words = &words[..words.len().saturating_sub(1)];
@@ -66,8 +71,8 @@ fn kinds_or_names() -> Vec<String> {
     }
 }
 
-/// Fetches the names of the namespace's objects of one kind for shell completion. Returns an empty list if the cluster
-/// doesn't answer.
+/// Fetches the names of the namespace's objects of one kind for shell completion. Returns an empty
+/// list if the cluster doesn't answer.
 fn names(kind: ObjectKind) -> Vec<String> {
     let list = async {
         let typed = Cli::command().ignore_errors(true).try_get_matches_from(typed_words())?;
@@ -76,8 +81,12 @@ fn names(kind: ObjectKind) -> Vec<String> {
         let scope = Scope::One(connection.namespace());
         let selection = kind.selection("", scope);
         let objects =
-            tokio::time::timeout(COMPLETION_TIMEOUT, object::select(&client, kind, &selection)).await??;
+            tokio::time::timeout(COMPLETION_TIMEOUT, object::select(&client, kind, &selection))
+                .await??;
         anyhow::Ok(objects.iter().map(|object| object.name_in(scope)).collect::<Vec<_>>())
     };
-    tokio::runtime::Runtime::new().ok().and_then(|runtime| runtime.block_on(list).ok()).unwrap_or_default()
+    tokio::runtime::Runtime::new()
+        .ok()
+        .and_then(|runtime| runtime.block_on(list).ok())
+        .unwrap_or_default()
 }

@@ -1,11 +1,13 @@
-//! The top-level `--help`, with commands grouped by topic, and hints for users who type a kubectl or docker
-//! command that `clusterctl` lacks.
+//! The top-level `--help`, with commands grouped by topic, and hints for users who type a kubectl
+//! or docker command that `clusterctl` lacks.
 
-use super::Cli;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, CommandFactory};
 
-/// The headings of the top-level `--help`, each with the space-separated subcommands listed under it.
+use super::Cli;
+
+/// The headings of the top-level `--help`, each with the space-separated subcommands listed under
+/// it.
 pub(super) const TOPICS: [(&str, &str); 9] = [
     ("Deploy", "apply diff run edit scale restart rollout delete ingress convert explain"),
     ("Inspect", "get describe logs top stats why wait ui"),
@@ -24,11 +26,13 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("replace up compose stack", "`clusterctl apply -f FILE`"),
     (
         "create",
-        "`clusterctl apply -f FILE`, `clusterctl namespace create NAME` or `clusterctl secret create`",
+        "`clusterctl apply -f FILE`, `clusterctl namespace create NAME` or `clusterctl secret \
+         create`",
     ),
     (
         "ls list",
-        "`clusterctl get KIND`, such as `get nodes`; `clusterctl cluster status` lists the schedulers",
+        "`clusterctl get KIND`, such as `get nodes`; `clusterctl cluster status` lists the \
+         schedulers",
     ),
     ("system", "`clusterctl image prune` or `clusterctl cluster status`"),
     ("down", "`clusterctl delete -f FILE`"),
@@ -46,18 +50,22 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("move", "`clusterctl migrate TASK`"),
 ];
 
-/// Returns the clap definition of `clusterctl` with a custom `--help` template. The template lists the
-/// subcommands by topic, because clap can't group them.
+/// Returns the clap definition of `clusterctl` with a custom `--help` template. The template lists
+/// the subcommands by topic, because clap can't group them.
 pub(super) fn command() -> Command {
     let command = Cli::command();
     let heading = *command.get_styles().get_header();
     let literal = *command.get_styles().get_literal();
     let line = |name| {
-        let about = command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+        let about =
+            command.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
         format!("  {literal}{name:<13}{literal:#} {about}\n")
     };
     let topic = |(title, names): (&str, &'static str)| {
-        format!("{heading}{title}:{heading:#}\n{}\n", names.split(' ').map(line).collect::<String>())
+        format!(
+            "{heading}{title}:{heading:#}\n{}\n",
+            names.split(' ').map(line).collect::<String>()
+        )
     };
     let topics = TOPICS.map(topic).concat();
     command.help_template(format!(
@@ -81,16 +89,19 @@ const FLAG_HINTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Replaces clap's guess by the equivalent, if the error is about a command or flag of kubectl or docker.
+/// Replaces clap's guess by the equivalent, if the error is about a command or flag of kubectl or
+/// docker.
 pub(super) fn with_hint(mut error: clap::Error) -> clap::Error {
     let lookup = |table: &[(&str, &'static str)], context| {
         let typed = error.get(context)?.to_string();
-        table.iter().find(|(names, _)| names.split(' ').any(|name| name == typed)).map(|(_, hint)| *hint)
+        table
+            .iter()
+            .find(|(names, _)| names.split(' ').any(|name| name == typed))
+            .map(|(_, hint)| *hint)
     };
     let hint = match error.kind() {
-        ErrorKind::InvalidSubcommand => {
-            lookup(EQUIVALENTS, ContextKind::InvalidSubcommand).map(|commands| format!("use {commands}"))
-        }
+        ErrorKind::InvalidSubcommand => lookup(EQUIVALENTS, ContextKind::InvalidSubcommand)
+            .map(|commands| format!("use {commands}")),
         ErrorKind::UnknownArgument => lookup(FLAG_HINTS, ContextKind::InvalidArg).map(String::from),
         _ => None,
     };
@@ -124,8 +135,9 @@ mod tests {
             ("create namespace shop", "namespace create NAME"),
             ("config use-context prod", "context use"),
         ] {
-            let error =
-                command().try_get_matches_from(["dray"].into_iter().chain(line.split(' '))).unwrap_err();
+            let error = command()
+                .try_get_matches_from(["dray"].into_iter().chain(line.split(' ')))
+                .unwrap_err();
             assert!(with_hint(error).to_string().contains(expected), "{line}");
         }
     }

@@ -1,13 +1,16 @@
-//! Turns the names on the command line into full names, such as `db-0.shop`, before a command sees them. As for
-//! shell completion, an argument's placeholder in the help text says what it names.
+//! Turns the names on the command line into full names, such as `db-0.shop`, before a command sees
+//! them. As for shell completion, an argument's placeholder in the help text says what it names.
 //!
-//! A name must be qualified exactly once: `db.default` becomes `db`, which a second pass would take for `db.shop`.
+//! A name must be qualified exactly once: `db.default` becomes `db`, which a second pass would take
+//! for `db.shop`.
 
-use super::{Cli, Command};
-use clap::{Arg, ArgAction, CommandFactory, FromArgMatches};
-use dray_model::namespace::qualify;
 use std::convert::Infallible;
 use std::ffi::OsString;
+
+use clap::{Arg, ArgAction, CommandFactory, FromArgMatches};
+use dray_model::namespace::qualify;
+
+use super::{Cli, Command};
 
 /// Resolves an argument relative to a namespace.
 type Qualifier = fn(&str, &str) -> String;
@@ -23,7 +26,9 @@ pub(super) fn parse_in(
 
 fn with_qualifiers(command: clap::Command, namespace: &str) -> clap::Command {
     let add = |arg: Arg| {
-        let (Some(qualifier), namespace) = (qualifier(&arg), namespace.to_owned()) else { return arg };
+        let (Some(qualifier), namespace) = (qualifier(&arg), namespace.to_owned()) else {
+            return arg;
+        };
         arg.value_parser(move |text: &str| Ok::<_, Infallible>(qualifier(text, &namespace)))
     };
     command.mut_args(add).mut_subcommands(|command| with_qualifiers(command, namespace))
@@ -31,7 +36,8 @@ fn with_qualifiers(command: clap::Command, namespace: &str) -> clap::Command {
 
 fn qualifier(arg: &Arg) -> Option<Qualifier> {
     match arg.get_value_names()?.first()?.as_str() {
-        // A list of workloads may start with the word `workload`, so `ObjectSelection` qualifies it.
+        // A list of workloads may start with the word `workload`, so `ObjectSelection` qualifies
+        // it.
         "WORKLOAD" if matches!(arg.get_action(), ArgAction::Append) => None,
         "WORKLOAD" | "TASK" | "TASK|WORKLOAD" | "CHECKPOINT" => Some(qualify_after_kind),
         "VOLUME" | "TASK/NAME" | "TASK[/NAME]" | "SECRET|CONFIG" | "NAME/KEY" => Some(qualify),
@@ -52,23 +58,26 @@ mod tests {
     use super::*;
 
     /// Top-level commands whose arguments name nothing in a namespace.
-    const CLUSTER_WIDE: &str = "image registry local context completion cluster scheduler namespace label taint user token auth node join-token \
-        doctor";
+    const CLUSTER_WIDE: &str = "image registry local context completion cluster scheduler \
+                                namespace label taint user token auth node join-token doctor";
 
     /// Placeholders of arguments that name nothing in a namespace.
     const NOT_NAMESPACED: &str = "NODE MIGRATION IMAGE NAME[:TAG] COMMAND PORT FILE";
 
-    /// Arguments that their command qualifies, because their meaning depends on other words. See also
-    /// `tests/namespaces`.
-    const QUALIFIED_BY_COMMAND: &str = "get:target describe:target delete:target edit:target scale:target \
-        restart:target why:subject top:name cp:source cp:destination";
+    /// Arguments that their command qualifies, because their meaning depends on other words. See
+    /// also `tests/namespaces`.
+    const QUALIFIED_BY_COMMAND: &str = "get:target describe:target delete:target edit:target \
+                                        scale:target restart:target why:subject top:name \
+                                        cp:source cp:destination";
 
     #[test]
     fn every_name_is_qualified() {
         let has = |list: &str, word: &str| list.split(' ').any(|one| one == word);
         let top = Cli::command();
-        let mut commands: Vec<_> =
-            top.get_subcommands().filter(|command| !has(CLUSTER_WIDE, command.get_name())).collect();
+        let mut commands: Vec<_> = top
+            .get_subcommands()
+            .filter(|command| !has(CLUSTER_WIDE, command.get_name()))
+            .collect();
         while let Some(command) = commands.pop() {
             for arg in command.get_arguments().filter(|arg| qualifier(arg).is_none()) {
                 let placeholder =
@@ -79,7 +88,9 @@ mod tests {
                         && kinds.iter().any(|kind| placeholder.contains(kind)));
                 let id = format!("{}:{}", command.get_name(), arg.get_id());
                 assert!(
-                    !may_be_name || has(NOT_NAMESPACED, placeholder) || has(QUALIFIED_BY_COMMAND, &id),
+                    !may_be_name
+                        || has(NOT_NAMESPACED, placeholder)
+                        || has(QUALIFIED_BY_COMMAND, &id),
                     "{id} ignores --namespace; give it a placeholder that `qualifier` knows"
                 );
             }
@@ -102,8 +113,10 @@ mod tests {
             ("commit box-0 tools:2", r#"name: "tools:2""#),
             ("scale workload web --replicas 1", r#"["workload", "web"]"#),
         ] {
-            let parsed =
-                format!("{:?}", parse_in("shop", ["dray"].into_iter().chain(line.split(' '))).unwrap());
+            let parsed = format!(
+                "{:?}",
+                parse_in("shop", ["dray"].into_iter().chain(line.split(' '))).unwrap()
+            );
             assert!(parsed.contains(expected), "{line}: {parsed}");
         }
     }

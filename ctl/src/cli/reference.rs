@@ -1,7 +1,8 @@
 //! Generates `docs/cli.md` from `--help`, and fails when the page is stale.
 
-use super::help;
 use clap::Command;
+
+use super::help;
 
 fn page() -> String {
     let mut root = help::command().term_width(100);
@@ -17,12 +18,17 @@ fn page() -> String {
 
 fn section(command: &Command) -> String {
     let name = command.get_bin_name().unwrap().trim_start_matches("clusterctl ");
-    let subcommands = command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help");
-    format!("\n### {name}\n\n{}{}", code_block(command.clone()), subcommands.map(section).collect::<String>())
+    let subcommands =
+        command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help");
+    format!(
+        "\n### {name}\n\n{}{}",
+        code_block(command.clone()),
+        subcommands.map(section).collect::<String>()
+    )
 }
 
-/// Renders a command's `--help` as a Markdown code block. Omits the connection flags, which are shown once at
-/// the top of `docs/cli.md`.
+/// Renders a command's `--help` as a Markdown code block. Omits the connection flags, which are
+/// shown once at the top of `docs/cli.md`.
 fn code_block(mut command: Command) -> String {
     let help = command.render_help().to_string();
     let paragraphs = help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Connection:"));

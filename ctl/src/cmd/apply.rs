@@ -1,11 +1,21 @@
 //! `apply` and `diff`: create and update workloads from manifests.
 //!
-//! The schedulers apply all manifests as one change. Only a Compose project is applied in steps, because its
-//! workloads wait for each other; it is validated as a whole first.
+//! The schedulers apply all manifests as one change. Only a Compose project is applied in steps,
+//! because its workloads wait for each other; it is validated as a whole first.
 
 pub(super) mod project;
 mod project_volumes;
 pub(super) mod request;
+
+use std::process::ExitCode;
+
+use dray_api::Object as _;
+use dray_client::Client;
+use dray_compose::Project;
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, ObjectResult, Workload};
+use project::BuildPolicy;
+use request::apply_manifests;
 
 use super::secret::Stored;
 use super::style;
@@ -16,14 +26,6 @@ use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, enum_name};
 use crate::render::diff;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
-use dray_api::Object as _;
-use dray_client::Client;
-use dray_compose::Project;
-use dray_proto::v1::apply_result::Result as Applied;
-use dray_proto::v1::{ApplyRequest, ApplyWorkloadResponse, Change, ObjectResult, Workload};
-use project::BuildPolicy;
-use request::apply_manifests;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -75,7 +77,11 @@ pub(crate) struct Args {
 impl Args {
     /// Returns the arguments equivalent to `apply -f PATH`.
     pub(super) fn for_file(path: &std::path::Path) -> Args {
-        Args { files: vec![path.display().to_string()], wait: WaitFlags::NO_WAIT, ..Args::default() }
+        Args {
+            files: vec![path.display().to_string()],
+            wait: WaitFlags::NO_WAIT,
+            ..Args::default()
+        }
     }
 }
 
@@ -100,7 +106,11 @@ impl Args {
 }
 
 /// Runs `clusterctl apply`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, args.build_policy(), out).await?;
@@ -118,7 +128,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     if args.wait.is_enabled() && !args.dry_run {
         let goals = results.iter().filter_map(workload).map(WaitGoal::after_apply).collect();
         wait_until_ready(&client, goals, out).await?;
-        crate::wait::wait_for_hosts(&client, results.iter().filter_map(workload).collect(), out).await?;
+        crate::wait::wait_for_hosts(&client, results.iter().filter_map(workload).collect(), out)
+            .await?;
     }
     if let Some(Project { name, .. }) = manifests.project.as_ref().filter(|_| !args.dry_run) {
         out.note(format_args!("run `clusterctl -n {name} get tasks` to see the project's tasks"));
@@ -126,7 +137,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `clusterctl diff -f`. Exits with 0 if nothing would change, 1 if something would, and 2 on error.
+/// Runs `clusterctl diff -f`. Exits with 0 if nothing would change, 1 if something would, and 2 on
+/// error.
 pub(crate) async fn diff(
     args: &DiffArgs,
     connection: &Connection,
@@ -143,7 +155,11 @@ pub(crate) async fn diff(
 }
 
 /// Prints the changes that manifests would make. Returns whether there are any.
-async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) -> anyhow::Result<bool> {
+async fn compare(
+    args: &DiffArgs,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<bool> {
     let mut manifests = manifest::load(&args.files, &args.compose, connection)?;
     let client = connection.client()?;
     project::prepare(&client, &mut manifests, BuildPolicy::Never, out).await?;
@@ -165,7 +181,8 @@ async fn compare(args: &DiffArgs, connection: &Connection, out: &mut Printer) ->
     Ok(!changes.is_empty())
 }
 
-/// Applies manifests as one change, and prints the results. `options` has the other fields of the request.
+/// Applies manifests as one change, and prints the results. `options` has the other fields of the
+/// request.
 async fn apply(
     args: &Args,
     client: &Client,
@@ -179,16 +196,20 @@ async fn apply(
         match result {
             Applied::Workload(response) => report(args, response, out)?,
             _ if !args.output.is_human_readable() => {}
-            Applied::Secret(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
-            Applied::Config(response) => Stored::from(response.clone()).report(args.dry_run, out)?,
+            Applied::Secret(response) => {
+                Stored::from(response.clone()).report(args.dry_run, out)?
+            }
+            Applied::Config(response) => {
+                Stored::from(response.clone()).report(args.dry_run, out)?
+            }
             Applied::Object(result) => report_object(result, args.dry_run, out)?,
         }
     }
     Ok(results)
 }
 
-/// Validates a Compose project and pulls its images. Then stores its namespace, secrets and configs, and applies each
-/// workload once its dependencies are met.
+/// Validates a Compose project and pulls its images. Then stores its namespace, secrets and
+/// configs, and applies each workload once its dependencies are met.
 async fn apply_project(
     args: &Args,
     client: &Client,
@@ -208,11 +229,14 @@ async fn apply_project(
         out,
     )
     .await?;
-    let (others, workloads) = manifests.all.split_at(manifests.all.len() - manifests.workloads().count());
+    let (others, workloads) =
+        manifests.all.split_at(manifests.all.len() - manifests.workloads().count());
     let mut results = Vec::new();
     if !others.is_empty() {
         let deferred_workloads = workloads.iter().map(|manifest| manifest.name().into()).collect();
-        results = apply(args, client, others, ApplyRequest { deferred_workloads, ..options() }, out).await?;
+        results =
+            apply(args, client, others, ApplyRequest { deferred_workloads, ..options() }, out)
+                .await?;
     }
     project_volumes::perform(client, &handovers, out).await?;
     for manifest in workloads {
@@ -230,13 +254,13 @@ async fn apply_project(
     Ok(results)
 }
 
-/// Rewords the error of a workload that was refused after earlier ones were applied. [`ManifestProblems`] would
-/// claim that nothing was changed.
+/// Rewords the error of a workload that was refused after earlier ones were applied.
+/// [`ManifestProblems`] would claim that nothing was changed.
 fn late_error(manifest: &Manifest, error: anyhow::Error) -> anyhow::Error {
     match error.downcast::<ManifestProblems>() {
-        Ok(problems) => {
-            anyhow::Error::msg(problems.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
-        }
+        Ok(problems) => anyhow::Error::msg(
+            problems.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+        ),
         Err(error) => error.context(format!("workload/{}", manifest.name())),
     }
 }
@@ -245,14 +269,21 @@ fn workload(result: &Applied) -> Option<&Workload> {
     if let Applied::Workload(response) = result { response.workload.as_ref() } else { None }
 }
 
-/// Returns the object that was applied. A generic result has only its name, so it is fetched, if it was stored.
-async fn object(client: &Client, result: &Applied, dry_run: bool) -> anyhow::Result<Option<Object>> {
+/// Returns the object that was applied. A generic result has only its name, so it is fetched, if it
+/// was stored.
+async fn object(
+    client: &Client,
+    result: &Applied,
+    dry_run: bool,
+) -> anyhow::Result<Option<Object>> {
     Ok(match result {
         Applied::Workload(response) => response.workload.clone().map(Object::Workload),
         Applied::Secret(response) => response.secret.clone().map(Object::Secret),
         Applied::Config(response) => response.config.clone().map(Object::Config),
         Applied::Object(_) if dry_run => None,
-        Applied::Object(result) => Some(object::get(client, result.kind.parse()?, &result.name).await?),
+        Applied::Object(result) => {
+            Some(object::get(client, result.kind.parse()?, &result.name).await?)
+        }
     })
 }
 
@@ -284,7 +315,8 @@ fn report(args: &Args, response: &ApplyWorkloadResponse, out: &mut Printer) -> a
         let dry = dry_suffix(args.dry_run);
         out.line(format_args!("workload/{name} {}{dry}", enum_name::change(response.change())))?;
     }
-    for warning in response.warnings.iter().filter(|warning| !project::is_expected_warning(warning, response))
+    for warning in
+        response.warnings.iter().filter(|warning| !project::is_expected_warning(warning, response))
     {
         out.warning(format_args!("workload/{name}: {warning}"));
     }

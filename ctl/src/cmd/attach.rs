@@ -1,30 +1,33 @@
-//! `attach`: connects the local terminal to a container's main process, and reattaches after a migration.
+//! `attach`: connects the local terminal to a container's main process, and reattaches after a
+//! migration.
 
 mod keys;
 
-use super::exec::{terminal_size, termination_signal};
-use crate::output::Printer;
-use crate::stream::container::{ContainerArgs, ContainerRef, containers, next, open_streams};
-use crate::terminal::RawMode;
+use std::io::{IsTerminal, Read};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
 use anyhow::Context;
 use dray_client::Client;
 use dray_proto::v1::attach_request::Message as Input;
 use dray_proto::v1::attach_response::Message as Output;
 use dray_proto::v1::{AttachRequest, AttachResponse, AttachStart, Attached};
 use keys::DetachKeys;
-use std::io::{IsTerminal, Read};
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Code, Streaming};
+
+use super::exec::{terminal_size, termination_signal};
+use crate::output::Printer;
+use crate::stream::container::{ContainerArgs, ContainerRef, containers, next, open_streams};
+use crate::terminal::RawMode;
 
 /// How long `attach` tries to reattach after a migration or a lost connection.
 const REATTACH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between attempts to reattach to a container.
 const REATTACH_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the connection to the container stays open after the user types the detach keys, so that earlier
-/// input is delivered.
+/// How long the connection to the container stays open after the user types the detach keys, so
+/// that earlier input is delivered.
 const DETACH_DELAY: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
@@ -64,16 +67,23 @@ struct Session {
 }
 
 /// Runs `clusterctl attach`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let wanted = args.container.reference()?;
     let session = Session::open(client, &wanted).await?;
     let sends = session.attached.stdin && !args.no_stdin;
     let is_raw = sends && session.attached.tty && std::io::stdin().is_terminal();
     let mut terminated = signal(SignalKind::terminate())?;
     let mut hung_up = signal(SignalKind::hangup())?;
-    // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need an
-    // explicit carriage return.
-    let _raw = is_raw.then(RawMode::enter).transpose().context("failed to put the terminal into raw mode")?;
+    // Every exit path from here drops `_raw`, which restores the terminal. In raw mode, lines need
+    // an explicit carriage return.
+    let _raw = is_raw
+        .then(RawMode::enter)
+        .transpose()
+        .context("failed to put the terminal into raw mode")?;
     let keys = is_raw.then(|| args.detach_keys.clone());
     let no_input = if sends || args.no_stdin {
         ""
@@ -98,8 +108,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     }
 }
 
-/// Forwards the terminal's input and the container's output until the container exits, reattaching after each
-/// live migration. Returns the container's exit code.
+/// Forwards the terminal's input and the container's output until the container exits, reattaching
+/// after each live migration. Returns the container's exit code.
 async fn follow(
     mut session: Session,
     (client, wanted): (&Client, &ContainerRef),
@@ -115,9 +125,9 @@ async fn follow(
         if let Some(code) = code {
             return Ok(code);
         }
-        session = Session::reopen(client, wanted)
-            .await
-            .context("failed to reattach to the container after a migration or a lost connection")?;
+        session = Session::reopen(client, wanted).await.context(
+            "failed to reattach to the container after a migration or a lost connection",
+        )?;
         out.note(
             "\r\n[Reattached after a migration or a lost connection. Recent input may have been lost; \
              run `clusterctl logs` for the full output.]\r",
@@ -141,25 +151,35 @@ impl Session {
         let started = Instant::now();
         loop {
             match Session::open(client, wanted).await {
-                Err(_) if started.elapsed() < REATTACH_TIMEOUT => tokio::time::sleep(REATTACH_INTERVAL).await,
+                Err(_) if started.elapsed() < REATTACH_TIMEOUT => {
+                    tokio::time::sleep(REATTACH_INTERVAL).await
+                }
                 opened => return opened,
             }
         }
     }
 }
 
-/// Prints the container's output. Returns its exit code, or `None` if the connection closed before it exited.
-async fn show(output: &mut Streaming<AttachResponse>, out: &mut Printer) -> anyhow::Result<Option<u8>> {
+/// Prints the container's output. Returns its exit code, or `None` if the connection closed before
+/// it exited.
+async fn show(
+    output: &mut Streaming<AttachResponse>,
+    out: &mut Printer,
+) -> anyhow::Result<Option<u8>> {
     loop {
         let message = match next(output).await {
             Ok(Some(response)) => response.message,
-            Err(error) if error.code() == Some(Code::FailedPrecondition) => return Err(error.into()),
+            Err(error) if error.code() == Some(Code::FailedPrecondition) => {
+                return Err(error.into());
+            }
             Ok(None) | Err(_) => return Ok(None),
         };
         match message {
             Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,
             Some(Output::Stderr(bytes)) => out.error_bytes(&bytes)?,
-            Some(Output::Gap(_)) => out.note("\r\n[Some output was dropped because it arrived too fast.]\r"),
+            Some(Output::Gap(_)) => {
+                out.note("\r\n[Some output was dropped because it arrived too fast.]\r")
+            }
             Some(Output::ExitCode(code)) => return Ok(Some(u8::try_from(code).unwrap_or(u8::MAX))),
             Some(Output::Attached(_)) | None => {}
         }
@@ -183,9 +203,13 @@ async fn send(
     Ok(())
 }
 
-/// Reads stdin until EOF or the detach sequence. Runs on its own thread, because a terminal read can't be
-/// cancelled.
-fn read_stdin(typing: &mpsc::Sender<Vec<u8>>, mut keys: Option<DetachKeys>, detach: oneshot::Sender<()>) {
+/// Reads stdin until EOF or the detach sequence. Runs on its own thread, because a terminal read
+/// can't be cancelled.
+fn read_stdin(
+    typing: &mpsc::Sender<Vec<u8>>,
+    mut keys: Option<DetachKeys>,
+    detach: oneshot::Sender<()>,
+) {
     let mut buffer = vec![0; 32 << 10];
     while let Ok(length @ 1..) = std::io::stdin().read(&mut buffer) {
         let piece = &buffer[..length];

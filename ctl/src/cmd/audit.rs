@@ -1,14 +1,16 @@
 //! `audit`: prints the audit log.
 
-use crate::output::Printer;
+use std::process::ExitCode;
+use std::time::Duration;
+
 use dray_api::json::Json;
 use dray_client::{CallError, Client};
 use dray_linux::clock::unix_ms;
 use dray_proto::time::from_ms;
 use dray_proto::v1::ExportAuditLogRequest;
 use dray_proto::v1::user_service_client::UserServiceClient;
-use std::process::ExitCode;
-use std::time::Duration;
+
+use crate::output::Printer;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -32,13 +34,19 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl audit`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let since_ms = args.since.and_then(|since| unix_ms().checked_sub(since.as_millis().try_into().ok()?));
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let since_ms =
+        args.since.and_then(|since| unix_ms().checked_sub(since.as_millis().try_into().ok()?));
     let request = ExportAuditLogRequest {
         since: from_ms(since_ms.unwrap_or_default()),
         user: args.user.clone().unwrap_or_default(),
     };
-    let export = async |channel| UserServiceClient::new(channel).export_audit_log(request.clone()).await;
+    let export =
+        async |channel| UserServiceClient::new(channel).export_audit_log(request.clone()).await;
     let mut entries = client.call(export).await?;
     while let Some(entry) = entries.message().await.map_err(CallError::from)? {
         out.json_line(&Json::of(&entry))?;

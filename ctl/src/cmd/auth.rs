@@ -1,9 +1,7 @@
 //! `auth`: shows who the caller is and what the caller may do.
 
-use crate::error::UsageError;
-use crate::object::token_expiry;
-use crate::output::describe::fields;
-use crate::output::{Format, Printer};
+use std::process::ExitCode;
+
 use dray_api::access::{self, Right};
 use dray_api::json::Json;
 use dray_client::Client;
@@ -11,7 +9,11 @@ use dray_linux::clock::unix_ms;
 use dray_model::object::user::UserSpec;
 use dray_proto::v1::user_service_client::UserServiceClient;
 use dray_proto::v1::{GetIdentityRequest, Identity};
-use std::process::ExitCode;
+
+use crate::error::UsageError;
+use crate::object::token_expiry;
+use crate::output::describe::fields;
+use crate::output::{Format, Printer};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -59,14 +61,16 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let ask = async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
+    let ask =
+        async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
     let identity = client.call(ask).await?;
     let roles = identity.roles.iter().filter_map(|role| role.parse().ok()).collect();
     let user = UserSpec { roles, ..UserSpec::default() };
     match &args.command {
         Command::Whoami { output } => show(&identity, *output, out)?,
         Command::CanI { list: true, .. } => {
-            let allowed = access::calls().filter(|(_, right)| right.is_held(&user, Some(namespace)));
+            let allowed =
+                access::calls().filter(|(_, right)| right.is_held(&user, Some(namespace)));
             out.table(
                 &["CALL", "REQUIRES"],
                 allowed.map(|(call, right)| vec![call.into(), right.to_string()]),
@@ -103,16 +107,22 @@ fn show(identity: &Identity, format: Format, out: &mut Printer) -> anyhow::Resul
     Ok(())
 }
 
-/// Finds the call that the words spell, ignoring case and a plural. One word may also be the start of only one call.
+/// Finds the call that the words spell, ignoring case and a plural. One word may also be the start
+/// of only one call.
 fn find_call(words: &[String]) -> Result<(&'static str, Right), UsageError> {
-    let key = |text: &str| text.to_ascii_lowercase().replace(['-', '_'], "").trim_end_matches('s').to_owned();
+    let key = |text: &str| {
+        text.to_ascii_lowercase().replace(['-', '_'], "").trim_end_matches('s').to_owned()
+    };
     let wanted = key(&words.concat());
-    let similar: Vec<_> = access::calls().filter(|(call, _)| key(call).starts_with(&wanted)).collect();
+    let similar: Vec<_> =
+        access::calls().filter(|(call, _)| key(call).starts_with(&wanted)).collect();
     let exact = similar.iter().find(|(call, _)| key(call) == wanted);
     exact.or(similar.first().filter(|_| similar.len() == 1)).copied().ok_or_else(|| {
         let last = words.last().map(|word| key(word)).unwrap_or_default();
-        let related: Vec<_> =
-            access::calls().map(|(call, _)| call).filter(|call| key(call).contains(&last)).collect();
+        let related: Vec<_> = access::calls()
+            .map(|(call, _)| call)
+            .filter(|call| key(call).contains(&last))
+            .collect();
         let hint = if related.is_empty() {
             "see docs/api-reference.md".into()
         } else {

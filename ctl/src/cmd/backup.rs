@@ -1,12 +1,8 @@
 //! `backup`: backs up, verifies and restores the cluster's state. For volumes, see `volume backup`.
 
-use super::cluster::recovery::{list, show_next_step};
-use crate::cluster_status;
-use crate::connection::Connection;
-use crate::output::describe::fields;
-use crate::output::text::{bytes, count, dry_suffix, rfc3339};
-use crate::output::{Format, Printer};
-use crate::stream::{download, upload};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
 use anyhow::Context as _;
 use clap::Subcommand;
 use dray_client::{Client, RetryPolicy};
@@ -16,9 +12,15 @@ use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 use dray_proto::v1::restore_cluster_request::Message;
 use dray_proto::v1::{CreateBackupRequest, RestoreClusterRequest, RestoreClusterStart};
 use futures::stream::BoxStream;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use tokio_stream::StreamExt as _;
+
+use super::cluster::recovery::{list, show_next_step};
+use crate::cluster_status;
+use crate::connection::Connection;
+use crate::output::describe::fields;
+use crate::output::text::{bytes, count, dry_suffix, rfc3339};
+use crate::output::{Format, Printer};
+use crate::stream::{download, upload};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -71,44 +73,63 @@ enum Command {
 }
 
 /// Runs a `clusterctl backup` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create { file } => create(file, &connection.client()?, out).await,
         Command::Verify { file, cluster_key, output } => {
             verify(file, cluster_key, *output, out).map(|()| ExitCode::SUCCESS)
         }
-        Command::Restore { file, dry_run } => restore(file, *dry_run, &connection.client()?, out).await,
+        Command::Restore { file, dry_run } => {
+            restore(file, *dry_run, &connection.client()?, out).await
+        }
     }
 }
 
 async fn create(path: &Path, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let (best, status) = cluster_status::best_status(client).await?;
-    let open = async |channel| ClusterServiceClient::new(channel).create_backup(CreateBackupRequest {}).await;
-    let chunks = best.as_ref().unwrap_or(client).call_with(RetryPolicy::FailFast, None, open).await?;
+    let open = async |channel| {
+        ClusterServiceClient::new(channel).create_backup(CreateBackupRequest {}).await
+    };
+    let chunks =
+        best.as_ref().unwrap_or(client).call_with(RetryPolicy::FailFast, None, open).await?;
     let Some(size) = download::save(chunks, path, out).await? else {
         return Ok(super::EXIT_INTERRUPTED.into());
     };
     if !crate::render::status::has_leader(&status) {
         out.warning("the cluster has no leader, so the backup may lack the latest changes");
     }
-    out.line(format_args!("cluster {} backed up: {}, {}", status.cluster_id, path.display(), bytes(size)))?;
+    out.line(format_args!(
+        "cluster {} backed up: {}, {}",
+        status.cluster_id,
+        path.display(),
+        bytes(size)
+    ))?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn verify(path: &Path, key: &Path, format: Format, out: &mut Printer) -> anyhow::Result<()> {
-    let read =
-        |path: &Path| std::fs::read(path).with_context(|| format!("failed to read {}", path.display()));
-    let (summary, _) =
-        ClusterKey::load(key)?.open_backup(&mut read(path)?).with_context(|| path.display().to_string())?;
+    let read = |path: &Path| {
+        std::fs::read(path).with_context(|| format!("failed to read {}", path.display()))
+    };
+    let (summary, _) = ClusterKey::load(key)?
+        .open_backup(&mut read(path)?)
+        .with_context(|| path.display().to_string())?;
     if let Format::Data(encoding) = format {
         let mut json = serde_json::to_value(&summary)?;
         json["cluster"] = summary.cluster.to_string().into();
         return out.data(encoding, &json);
     }
     out.line(format_args!("{} is intact", path.display()))?;
-    let contents =
-        [count(summary.nodes, "node"), count(summary.workloads, "workload"), count(summary.tasks, "task")]
-            .join(", ");
+    let contents = [
+        count(summary.nodes, "node"),
+        count(summary.workloads, "workload"),
+        count(summary.tasks, "task"),
+    ]
+    .join(", ");
     let rows = [
         ("Cluster", summary.cluster.to_string()),
         ("Taken", rfc3339(summary.created_ms)),
@@ -128,8 +149,9 @@ async fn restore(
     let scheduler = cluster_status::founder(client).await?;
     let send = async |channel, chunks: BoxStream<'static, _>| {
         let start = tokio_stream::once(Message::Start(RestoreClusterStart { validate_only }));
-        let requests =
-            start.chain(chunks.map(Message::Chunk)).map(|one| RestoreClusterRequest { message: Some(one) });
+        let requests = start
+            .chain(chunks.map(Message::Chunk))
+            .map(|one| RestoreClusterRequest { message: Some(one) });
         ClusterServiceClient::new(channel).restore_cluster(requests).await
     };
     let done = upload::send(&scheduler, (path, size), send, out).await?;

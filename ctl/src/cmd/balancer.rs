@@ -1,14 +1,16 @@
-//! `clusterctl balancer`: shows and changes the settings of the balancer, which live-migrates tasks off
-//! overloaded nodes.
+//! `clusterctl balancer`: shows and changes the settings of the balancer, which live-migrates tasks
+//! off overloaded nodes.
 
-use super::request_id;
-use crate::output::{Printer, describe, enum_name};
-use crate::stream::container::ReportFormat;
+use std::process::ExitCode;
+
 use dray_api::json::Json;
 use dray_client::Client;
 use dray_proto::v1::balancer_service_client::BalancerServiceClient;
 use dray_proto::v1::{BalancerMode, ConfigureBalancerRequest, GetBalancerRequest};
-use std::process::ExitCode;
+
+use super::request_id;
+use crate::output::{Printer, describe, enum_name};
+use crate::stream::container::ReportFormat;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -34,12 +36,12 @@ pub(crate) struct Args {
     /// Automatic migration mode
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// How readily tasks are migrated, from 1 to 5 (initially 3). Each step up halves the benefit required
-    /// for a migration
+    /// How readily tasks are migrated, from 1 to 5 (initially 3). Each step up halves the benefit
+    /// required for a migration
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=5))]
     eagerness: Option<u32>,
-    /// Daily window in which tasks are not migrated to relieve CPU load or to spread replicas (UTC unless
-    /// followed by a time zone), or `none`
+    /// Daily window in which tasks are not migrated to relieve CPU load or to spread replicas (UTC
+    /// unless followed by a time zone), or `none`
     #[arg(long, value_name = "FROM-TO")]
     quiet_hours: Option<String>,
     /// Output format
@@ -60,16 +62,28 @@ enum Mode {
 }
 
 /// Runs `clusterctl balancer`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let mode = args.mode.map_or(BalancerMode::Unspecified as i32, |mode| mode as i32);
-    let quiet_hours =
-        args.quiet_hours.as_ref().map(|text| if text == "none" { String::new() } else { text.clone() });
-    let change =
-        ConfigureBalancerRequest { mode, eagerness: args.eagerness, quiet_hours, ..Default::default() };
+    let quiet_hours = args
+        .quiet_hours
+        .as_ref()
+        .map(|text| if text == "none" { String::new() } else { text.clone() });
+    let change = ConfigureBalancerRequest {
+        mode,
+        eagerness: args.eagerness,
+        quiet_hours,
+        ..Default::default()
+    };
     let request = (change != ConfigureBalancerRequest::default())
         .then(|| ConfigureBalancerRequest { request_id: request_id(), ..change });
     let call = async |channel| match &request {
-        Some(request) => BalancerServiceClient::new(channel).configure_balancer(request.clone()).await,
+        Some(request) => {
+            BalancerServiceClient::new(channel).configure_balancer(request.clone()).await
+        }
         None => BalancerServiceClient::new(channel).get_balancer(GetBalancerRequest {}).await,
     };
     let settings = client.call(call).await?;
@@ -78,8 +92,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             let mode = enum_name::of(settings.mode());
             let quiet_hours =
                 if settings.quiet_hours.is_empty() { "none".into() } else { settings.quiet_hours };
-            let fields =
-                [("Mode", mode), ("Eagerness", settings.eagerness.to_string()), ("Quiet hours", quiet_hours)];
+            let fields = [
+                ("Mode", mode),
+                ("Eagerness", settings.eagerness.to_string()),
+                ("Quiet hours", quiet_hours),
+            ];
             out.bytes(describe::fields(&fields).as_bytes())?;
         }
         ReportFormat::Json => out.json(&Json::of(&settings))?,

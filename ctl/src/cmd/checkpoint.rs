@@ -3,6 +3,16 @@
 mod create;
 mod file;
 
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
+use dray_model::namespace;
+use dray_proto::v1::RestoreCheckpointRequest;
+use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
+
 use super::{get, style};
 use crate::cmd::describe;
 use crate::deletion::{self, DeleteOptions};
@@ -11,14 +21,6 @@ use crate::object::{Object, ObjectKind, ObjectSelection, bare_name, bare_names};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, wait_until_restored, with_timeout};
-use clap::Subcommand;
-use dray_api::Object as _;
-use dray_client::{Client, request_id};
-use dray_model::namespace;
-use dray_proto::v1::RestoreCheckpointRequest;
-use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
-use std::path::PathBuf;
-use std::process::ExitCode;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -103,8 +105,9 @@ enum Command {
         /// Restore into a new workload with this name, leaving the original task unchanged
         #[arg(long = "as", value_name = "NAME", default_value = "", hide_default_value = true)]
         as_workload: String,
-        /// Restore a task with file locks or open databases although the new workload's files get other device
-        /// numbers. The copy may then corrupt its data. Sets migration.allowFileRenumbering in the new workload
+        /// Restore a task with file locks or open databases although the new workload's files get
+        /// other device numbers. The copy may then corrupt its data. Sets
+        /// migration.allowFileRenumbering in the new workload
         #[arg(long, requires = "as_workload")]
         allow_file_renumbering: bool,
         #[command(flatten)]
@@ -176,7 +179,8 @@ pub(crate) async fn run(
             };
             let task = restore(client, &request, out).await?;
             if wait.is_enabled() && !dry_run {
-                let restored = async |out: &mut Printer| wait_until_restored(client, &task, out).await;
+                let restored =
+                    async |out: &mut Printer| wait_until_restored(client, &task, out).await;
                 with_timeout(client, "waiting for the task", out, restored).await?;
             }
         }
@@ -202,8 +206,9 @@ async fn restore(
     request: &RestoreCheckpointRequest,
     out: &mut Printer,
 ) -> anyhow::Result<String> {
-    let call =
-        async |channel| CheckpointServiceClient::new(channel).restore_checkpoint(request.clone()).await;
+    let call = async |channel| {
+        CheckpointServiceClient::new(channel).restore_checkpoint(request.clone()).await
+    };
     let task = client.call(call).await?.name().to_owned();
     let dry = dry_suffix(request.validate_only);
     let how = if request.as_workload.is_empty() { "restoring from" } else { "starting from" };
@@ -218,6 +223,10 @@ fn name_beside(first: &str, kind: ObjectKind, arg: &str) -> Result<String, Usage
 }
 
 /// Prints a checkpoint in a machine-readable format.
-fn show(checkpoint: dray_proto::v1::Checkpoint, format: Format, out: &mut Printer) -> anyhow::Result<()> {
+fn show(
+    checkpoint: dray_proto::v1::Checkpoint,
+    format: Format,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     out.objects(&[Object::Checkpoint(checkpoint)], style(format), true)
 }

@@ -1,9 +1,17 @@
-//! `cluster`: creates, recovers or resumes a cluster, shows its status, reboots it, and handles its key.
+//! `cluster`: creates, recovers or resumes a cluster, shows its status, reboots it, and handles its
+//! key.
 
 mod init;
 mod key;
 mod maintenance;
 pub(super) mod recovery;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use dray_client::Client;
+use dray_proto::v1::BootstrapClusterRequest;
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use super::style;
 use crate::cluster_status::{best_status, founder, statuses};
@@ -11,11 +19,6 @@ use crate::connection::Connection;
 use crate::object::{self, ObjectKind};
 use crate::output::{Format, Printer};
 use crate::render;
-use clap::Subcommand;
-use dray_client::Client;
-use dray_proto::v1::BootstrapClusterRequest;
-use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use std::process::ExitCode;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -86,7 +89,11 @@ impl Args {
 }
 
 /// Runs a `clusterctl cluster` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Status { output } => show(*output, &connection.client()?, out).await,
         Command::Bootstrap { force } => bootstrap(*force, &connection.client()?, out).await,
@@ -102,14 +109,16 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
 }
 
-/// Bootstraps one scheduler, and only if none that the client knows may have a cluster. A failover or a retry must
-/// not create a second cluster.
+/// Bootstraps one scheduler, and only if none that the client knows may have a cluster. A failover
+/// or a retry must not create a second cluster.
 async fn bootstrap(force: bool, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
     let scheduler = founder(client).await?;
     let ask = async |scheduler: &Client, validate_only| {
         let request = BootstrapClusterRequest { force, validate_only };
         scheduler
-            .call(async |channel| ClusterServiceClient::new(channel).bootstrap_cluster(request).await)
+            .call(async |channel| {
+                ClusterServiceClient::new(channel).bootstrap_cluster(request).await
+            })
             .await
     };
     // The nodes of an earlier cluster may have contacted only the other schedulers so far.
@@ -139,5 +148,9 @@ async fn show(format: Format, client: &Client, out: &mut Printer) -> anyhow::Res
             "your token expires at {at}; run `clusterctl token renew`, or have an admin replace it"
         ));
     }
-    Ok(if render::status::is_healthy(&cluster, &nodes) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if render::status::is_healthy(&cluster, &nodes) {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }

@@ -1,15 +1,17 @@
 //! `clusterctl commit`: creates a container image from a container's filesystem changes.
 
+use std::process::ExitCode;
+
+use anyhow::Context;
+use dray_client::{Client, RetryPolicy};
+use dray_model::namespace::explicit;
+use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
+
 use super::{EXIT_INTERRUPTED, image, pause};
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::stream::container::{ContainerArgs, ContainerRef, containers};
 use crate::wait::unless_interrupted;
-use anyhow::Context;
-use dray_client::{Client, RetryPolicy};
-use dray_model::namespace::explicit;
-use dray_proto::v1::{CommitRequest, Image, Task, TaskPhase};
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,7 +45,11 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl commit`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let task = args.container.reference()?.task;
     let found: Task = client.get(&task).await?;
     let pauses = found.phase() == TaskPhase::Running && !found.pause_requested && !args.no_pause;
@@ -73,8 +79,13 @@ async fn commit(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Resu
     let mut waiting = Spinner::new(out);
     waiting.set_message(out, format!("task/{task}: archiving changed files"));
     let message = args.message.clone().unwrap_or_default();
-    let request =
-        CommitRequest { task, container, reference: args.name.clone(), message, validate_only: false };
+    let request = CommitRequest {
+        task,
+        container,
+        reference: args.name.clone(),
+        message,
+        validate_only: false,
+    };
     let call = async |channel| containers(channel).commit(request.clone()).await;
     Ok(client.call_with(RetryPolicy::FailFast, None, call).await?)
 }

@@ -1,13 +1,15 @@
 //! `completion`: prints a shell's completion script, or writes the man pages.
 
-use crate::output::Printer;
-use anyhow::Context;
-use clap_complete::env::Shells;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The environment variable that the shell completion script sets when it runs `clusterctl` to get completion
-/// candidates.
+use anyhow::Context;
+use clap_complete::env::Shells;
+
+use crate::output::Printer;
+
+/// The environment variable that the shell completion script sets when it runs `clusterctl` to get
+/// completion candidates.
 pub(crate) const VARIABLE: &str = "DRAY_COMPLETE";
 
 const EXAMPLES: &str = "\
@@ -31,14 +33,23 @@ pub(crate) struct Args {
     man: Option<PathBuf>,
 }
 
-pub(crate) fn run(args: &Args, command: clap::Command, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(
+    args: &Args,
+    command: clap::Command,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     if let Some(dir) = &args.man {
-        let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
+        let written =
+            std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
         written.with_context(|| format!("failed to write man pages to {}", dir.display()))?;
         return Ok(ExitCode::SUCCESS);
     }
     let shells = Shells::builtins();
-    let shell = args.shell.as_deref().and_then(|name| shells.completer(name)).context("unsupported shell")?;
+    let shell = args
+        .shell
+        .as_deref()
+        .and_then(|name| shells.completer(name))
+        .context("unsupported shell")?;
     let mut script = Vec::new();
     // The binary is installed under both names.
     for name in ["clusterctl", "dray"] {

@@ -1,13 +1,15 @@
 //! `context`: saves connections to clusters under names, and switches between them.
 
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+
 use crate::connection::Connection;
 use crate::context::{ClientConfig, ClusterContext, DEFAULT};
 use crate::error::bail_usage;
 use crate::output::{Format, Printer};
-use anyhow::{Context as _, Result, ensure};
-use serde_json::json;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 const THIS_MACHINE: &str = "this machine";
 
@@ -92,7 +94,10 @@ pub(crate) fn run(args: &Args, flags: &Connection, out: &mut Printer) -> Result<
         }
         Command::Delete { name } => {
             config.get(name)?;
-            ensure!(config.contexts.remove(name).is_some(), "the context `{DEFAULT}` can't be deleted");
+            ensure!(
+                config.contexts.remove(name).is_some(),
+                "the context `{DEFAULT}` can't be deleted"
+            );
             config.current_context.take_if(|current| current == name);
             format!("context/{name} deleted")
         }
@@ -109,8 +114,11 @@ fn insert(config: &mut ClientConfig, name: &str, context: ClusterContext) -> Res
 }
 
 fn from_file(path: &Path) -> Result<ClusterContext> {
-    let text =
-        if path == "-" { std::io::read_to_string(std::io::stdin()) } else { std::fs::read_to_string(path) }?;
+    let text = if path == "-" {
+        std::io::read_to_string(std::io::stdin())
+    } else {
+        std::fs::read_to_string(path)
+    }?;
     let file = ClientConfig::parse(&text)?;
     file.contexts.get(file.current()).cloned().context("it has no `currentContext`")
 }
@@ -121,14 +129,21 @@ fn from_flags(flags: &Connection) -> Result<ClusterContext> {
     let base = ClusterContext { namespace: flags.namespace.clone(), ..Default::default() };
     match (flags.server.as_slice(), &flags.cert_dir, &flags.socket) {
         ([_, ..], Some(dir), None) if !has_files => {
-            ensure!(dir.join("ca.pem").exists(), "certificate directory {} has no ca.pem", dir.display());
+            ensure!(
+                dir.join("ca.pem").exists(),
+                "certificate directory {} has no ca.pem",
+                dir.display()
+            );
             Ok(ClusterContext { servers: flags.server.clone(), cert_dir: absolute(dir)?, ..base })
         }
-        ([], None, Some(socket)) if !has_files => Ok(ClusterContext { socket: absolute(socket)?, ..base }),
+        ([], None, Some(socket)) if !has_files => {
+            Ok(ClusterContext { socket: absolute(socket)?, ..base })
+        }
         ([], None, None) if !has_files && base.namespace.is_some() => Ok(base),
         _ => {
             bail_usage!(
-                "a context needs either --server and --cert-dir, or only --socket, or only --namespace"
+                "a context needs either --server and --cert-dir, or only --socket, or only \
+                 --namespace"
             )
         }
     }
@@ -148,13 +163,17 @@ fn list(config: &ClientConfig, format: Format, out: &mut Printer) -> Result<()> 
             for token in contexts.values_mut().filter_map(|context| context.token.as_mut()) {
                 token.0 = "REDACTED".into();
             }
-            out.data(encoding, &json!({ "currentContext": config.current(), "contexts": contexts }))?;
+            out.data(
+                encoding,
+                &json!({ "currentContext": config.current(), "contexts": contexts }),
+            )?;
         }
         Format::Name => all.try_for_each(|(name, ..)| out.line(name))?,
         Format::Table | Format::Wide => {
             let mark = |name| if name == config.current() { "*" } else { "" };
-            let rows = all
-                .map(|(name, endpoint, namespace)| vec![mark(name).into(), name.into(), endpoint, namespace]);
+            let rows = all.map(|(name, endpoint, namespace)| {
+                vec![mark(name).into(), name.into(), endpoint, namespace]
+            });
             out.table(&["CURRENT", "NAME", "ENDPOINT", "NAMESPACE"], rows)?;
         }
     }

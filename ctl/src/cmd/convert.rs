@@ -1,11 +1,14 @@
-//! `convert`: prints the manifests that `apply` would generate from Compose files. Needs no cluster.
+//! `convert`: prints the manifests that `apply` would generate from Compose files. Needs no
+//! cluster.
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use dray_compose::Project;
 
 use crate::connection::Connection;
 use crate::manifest::{self, ComposeArgs};
 use crate::output::Printer;
-use anyhow::Context;
-use dray_compose::Project;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,10 +38,15 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl convert`.
-pub(crate) fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let project = manifest::load(&args.files, &args.compose, connection)?.project;
-    let project = project
-        .with_context(|| format!("no Compose file found in {}, only manifests", args.files.join(", ")))?;
+    let project = project.with_context(|| {
+        format!("no Compose file found in {}, only manifests", args.files.join(", "))
+    })?;
     let secrets = project.secrets.iter().filter(|_| args.show_secrets);
     let manifests: Vec<_> =
         [&project.namespace].into_iter().chain(secrets).chain(project.public_manifests()).collect();
@@ -60,7 +68,10 @@ fn warn_about_omissions(args: &Args, project: &Project, out: &mut Printer) {
         out.warning(note);
     }
     for secret in project.secrets.iter().filter(|_| !args.show_secrets) {
-        out.warning(format_args!("secret/{} omitted; use --show-secrets to print it", secret.name()));
+        out.warning(format_args!(
+            "secret/{} omitted; use --show-secrets to print it",
+            secret.name()
+        ));
     }
     for build in &project.builds {
         out.warning(format_args!(
@@ -70,7 +81,8 @@ fn warn_about_omissions(args: &Args, project: &Project, out: &mut Printer) {
     }
     if project.workloads.iter().any(|workload| !workload.depends_on.is_empty()) {
         out.warning(
-            "manifests do not support `depends_on` between workloads; all workloads will start at once",
+            "manifests do not support `depends_on` between workloads; all workloads will start at \
+             once",
         );
     }
 }

@@ -1,12 +1,14 @@
 //! `cordon` and `uncordon`: mark nodes as unschedulable or schedulable.
 
-use crate::object::{ObjectKind, bare_name};
-use crate::output::Printer;
-use crate::output::text::dry_suffix;
+use std::process::ExitCode;
+
 use dray_client::{Client, request_id};
 use dray_proto::v1::node_service_client::NodeServiceClient;
 use dray_proto::v1::{CordonNodeRequest, UncordonNodeRequest};
-use std::process::ExitCode;
+
+use crate::object::{ObjectKind, bare_name};
+use crate::output::Printer;
+use crate::output::text::dry_suffix;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,7 +47,11 @@ pub(crate) struct UncordonArgs {
 }
 
 /// Runs `clusterctl cordon`.
-pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn cordon(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     for node in &args.nodes {
         let request = CordonNodeRequest {
             name: bare_name(ObjectKind::Node, node)?,
@@ -54,7 +60,9 @@ pub(crate) async fn cordon(args: &Args, client: &Client, out: &mut Printer) -> a
             ..Default::default()
         };
         client
-            .call(async |channel| NodeServiceClient::new(channel).cordon_node(request.clone()).await)
+            .call(async |channel| {
+                NodeServiceClient::new(channel).cordon_node(request.clone()).await
+            })
             .await?;
         out.line(format_args!("node/{} cordoned{}", request.name, dry_suffix(args.dry_run)))?;
     }
@@ -75,7 +83,9 @@ pub(crate) async fn uncordon(
             ..Default::default()
         };
         client
-            .call(async |channel| NodeServiceClient::new(channel).uncordon_node(request.clone()).await)
+            .call(async |channel| {
+                NodeServiceClient::new(channel).uncordon_node(request.clone()).await
+            })
             .await?;
         out.line(format_args!("node/{} uncordoned{}", request.name, dry_suffix(args.dry_run)))?;
     }

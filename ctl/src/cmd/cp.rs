@@ -1,13 +1,10 @@
-//! `cp`: copies files between the local filesystem and a container. Archives from a container are untrusted:
-//! `dray_archive` unpacks them only at the destination that the user specified.
+//! `cp`: copies files between the local filesystem and a container. Archives from a container are
+//! untrusted: `dray_archive` unpacks them only at the destination that the user specified.
 
-use super::EXIT_INTERRUPTED;
-use crate::error::{UsageError, bail_usage};
-use crate::output::Printer;
-use crate::output::escape::printable;
-use crate::output::progress::TransferProgress;
-use crate::stream::container::{ContainerRef, containers, next, reference};
-use crate::wait::unless_interrupted;
+use std::io::{self, BufWriter, IsTerminal, Read, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
 use anyhow::Context;
 use bytes::Bytes;
 use dray_archive::{Destination, pack, top_name, unpack};
@@ -16,15 +13,20 @@ use dray_model::namespace::qualify;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
 use dray_proto::v1::{CopyInRequest, CopyInStart, CopyOutRequest, CopyOutResponse, Task};
-use std::io::{self, BufWriter, IsTerminal, Read, Write};
-use std::path::PathBuf;
-use std::process::ExitCode;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::Streaming;
+
+use super::EXIT_INTERRUPTED;
+use crate::error::{UsageError, bail_usage};
+use crate::output::Printer;
+use crate::output::escape::printable;
+use crate::output::progress::TransferProgress;
+use crate::stream::container::{ContainerRef, containers, next, reference};
+use crate::wait::unless_interrupted;
 
 /// Maximum number of archive bytes per gRPC message.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -58,7 +60,8 @@ pub(crate) struct Args {
     /// Container name, for multi-container tasks
     #[arg(short, long, value_name = "NAME")]
     container: Option<String>,
-    /// Preserve file ownership. By default, files are owned by you locally and by root in the container
+    /// Preserve file ownership. By default, files are owned by you locally and by root in the
+    /// container
     #[arg(short, long)]
     archive: bool,
     /// Follow the source if it is a symbolic link
@@ -76,13 +79,14 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let warnings = match (args.remote(&args.source, namespace)?, args.remote(&args.destination, namespace)?) {
-        (Some(from), None) => download(args.clone(), from, client, out).await,
-        (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
-        _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
-    };
-    let Some(warnings) =
-        warnings.with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
+    let warnings =
+        match (args.remote(&args.source, namespace)?, args.remote(&args.destination, namespace)?) {
+            (Some(from), None) => download(args.clone(), from, client, out).await,
+            (None, Some(to)) => unless_interrupted(upload(args.clone(), to, client, out)).await,
+            _ => bail_usage!("exactly one of source and destination must be TASK:PATH"),
+        };
+    let Some(warnings) = warnings
+        .with_context(|| format!("failed to copy {} to {}", args.source, args.destination))?
     else {
         out.note("Interrupted. Files that were fully copied remain at the destination.");
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
@@ -101,14 +105,15 @@ impl Args {
             Some((task, "")) => {
                 bail_usage!("missing path after the colon (for example, {task}:/tmp)")
             }
-            Some((task, path)) => {
-                Ok(Some((reference(&qualify(task, namespace), self.container.as_deref())?, path.to_owned())))
-            }
+            Some((task, path)) => Ok(Some((
+                reference(&qualify(task, namespace), self.container.as_deref())?,
+                path.to_owned(),
+            ))),
         }
     }
 
-    /// Unpacks a tar archive from a container at the local destination, or writes it to stdout. Returns the
-    /// files that were skipped (devices and named pipes).
+    /// Unpacks a tar archive from a container at the local destination, or writes it to stdout.
+    /// Returns the files that were skipped (devices and named pipes).
     fn store(&self, mut archive: impl Read, name: &str) -> io::Result<Vec<PathBuf>> {
         match self.destination.as_str() {
             "-" => io::copy(&mut archive, &mut io::stdout())
@@ -121,8 +126,8 @@ impl Args {
         }
     }
 
-    /// Writes the local source path to `archive` as a tar archive. If the source is `-`, copies stdin
-    /// unchanged.
+    /// Writes the local source path to `archive` as a tar archive. If the source is `-`, copies
+    /// stdin unchanged.
     fn load(&self, mut archive: impl Write) -> io::Result<()> {
         match self.source.as_str() {
             "-" => io::copy(&mut io::stdin(), &mut archive).and_then(|_| archive.flush()),
@@ -139,26 +144,31 @@ async fn download(
     out: &Printer,
 ) -> anyhow::Result<Option<Vec<String>>> {
     if args.destination == "-" && io::stdout().is_terminal() {
-        bail_usage!("refusing to write a tar archive to a terminal; redirect the output or specify a path");
+        bail_usage!(
+            "refusing to write a tar archive to a terminal; redirect the output or specify a path"
+        );
     }
     let request = CopyOutRequest { task, container, path, follow_link: args.follow_link };
     let mut responses =
         client.call(async |channel| containers(channel).copy_out(request.clone()).await).await?;
     let (chunks, queue) = mpsc::channel::<Bytes>(QUEUED_CHUNKS);
-    let archive = SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
+    let archive =
+        SyncIoBridge::new(StreamReader::new(ReceiverStream::new(queue).map(io::Result::Ok)));
     let storing = spawn_blocking(move || args.store(archive, top_name(&request.path)));
-    let received = unless_interrupted(receive(&mut responses, chunks, TransferProgress::new(out))).await;
+    let received =
+        unless_interrupted(receive(&mut responses, chunks, TransferProgress::new(out))).await;
     // Join the thread even after an error or Ctrl-C, so that it removes its partial file.
     let stored = storing.await?;
     let Some(mut warnings) = received? else { return Ok(None) };
     for path in stored? {
-        warnings.push(format!("skipped {}: devices and named pipes are not copied", path.display()));
+        warnings
+            .push(format!("skipped {}: devices and named pipes are not copied", path.display()));
     }
     Ok(Some(warnings))
 }
 
-/// Forwards the chunks of a tar archive from the node to the thread that unpacks it, until the archive is
-/// complete or unpacking fails. Returns the node's warnings.
+/// Forwards the chunks of a tar archive from the node to the thread that unpacks it, until the
+/// archive is complete or unpacking fails. Returns the node's warnings.
 async fn receive(
     responses: &mut Streaming<CopyOutResponse>,
     chunks: mpsc::Sender<Bytes>,
@@ -186,14 +196,18 @@ async fn upload(
 ) -> anyhow::Result<Vec<String>> {
     let name = if args.source == "-" { "" } else { top_name(&args.source) };
     // The archive can't be sent twice, so find a scheduler that responds before reading it.
-    let probe = async |channel: Channel| Ok(Task::get(channel.clone(), task.clone()).await?.map(|_| channel));
+    let probe = async |channel: Channel| {
+        Ok(Task::get(channel.clone(), task.clone()).await?.map(|_| channel))
+    };
     let mut service = containers(client.call(probe).await?);
     let start = CopyInStart { task, container, path, name: name.to_owned(), owners: args.archive };
     let (requests, queue) = mpsc::channel(QUEUED_CHUNKS);
     requests.send(CopyInRequest { message: Some(Message::Start(start)) }).await?;
     let chunks = ChunkWriter { requests: requests.clone(), progress: TransferProgress::new(out) };
     let sending = async {
-        match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks))).await? {
+        match spawn_blocking(move || args.load(BufWriter::with_capacity(CHUNK_BYTES, chunks)))
+            .await?
+        {
             // If the node closed the stream, its response has the reason.
             Err(error) if !requests.is_closed() => Err(error.into()),
             _ => {
@@ -202,7 +216,8 @@ async fn upload(
             }
         }
     };
-    let unpacking = async { Ok(service.copy_in(ReceiverStream::new(queue)).await.map_err(CallError::from)?) };
+    let unpacking =
+        async { Ok(service.copy_in(ReceiverStream::new(queue)).await.map_err(CallError::from)?) };
     let ((), response) = tokio::try_join!(sending, unpacking)?;
     Ok(response.into_inner().warnings)
 }

@@ -1,12 +1,13 @@
-//! `debug bundle`: writes a support bundle, an archive of diagnostic data with `env:` values redacted.
+//! `debug bundle`: writes a support bundle, an archive of diagnostic data with `env:` values
+//! redacted.
 //!
 //! ```text
 //! cluster -> lists -> redact -> JSON, descriptions, logs ->\
 //!                                local cluster's daemons ---+-> temporary archive -> rename into place
 //! ```
 //!
-//! The command doesn't modify the cluster or upload anything. Parts that can't be collected are listed in the
-//! archive.
+//! The command doesn't modify the cluster or upload anything. Parts that can't be collected are
+//! listed in the archive.
 
 mod archive;
 mod collect;
@@ -15,19 +16,21 @@ mod report;
 mod select;
 mod tail;
 
-use super::EXIT_INTERRUPTED;
-use crate::connection::Connection;
-use crate::output::Printer;
-use crate::output::text::{bytes, rfc3339};
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
 use anyhow::{Context, Result, bail, ensure};
 use archive::BundleArchive;
 use clap::Subcommand;
 use collect::{BundleCollector, CollectedBundle};
 use dray_linux::clock::unix_ms;
-use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
+
+use super::EXIT_INTERRUPTED;
+use crate::connection::Connection;
+use crate::output::Printer;
+use crate::output::text::{bytes, rfc3339};
 
 /// The exit code after SIGTERM: 128 + the signal number, by shell convention.
 const EXIT_TERMINATED: u8 = 143;
@@ -84,10 +87,15 @@ struct BundleArgs {
 }
 
 /// Runs a `clusterctl debug` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> Result<ExitCode> {
     let Command::Bundle(args) = &args.command;
     let mut terminated = signal(SignalKind::terminate()).context("failed to listen for SIGTERM")?;
-    // Dropping `bundle` removes the unfinished archive, which has a temporary name until it is complete.
+    // Dropping `bundle` removes the unfinished archive, which has a temporary name until it is
+    // complete.
     let code = tokio::select! {
         // Poll the signals first, so that their handlers are installed before the file is created.
         biased;
@@ -107,13 +115,18 @@ async fn bundle(args: &BundleArgs, connection: &Connection, out: &mut Printer) -
     for missing in &collected.missing {
         out.warning(missing);
     }
-    ensure!(collected.files_collected > 0, "failed to collect any data; {} was not written", to.display());
+    ensure!(
+        collected.files_collected > 0,
+        "failed to collect any data; {} was not written",
+        to.display()
+    );
     let CollectedBundle { archive, parts, .. } = collected;
     let size = archive.finish()?;
     out.line(format_args!("wrote {} ({}): {parts}", to.display(), bytes(size)))?;
     if parts.task_logs > 0 {
         out.note(
-            "the bundle includes task logs, which may contain your users' data (use --no-logs to exclude them)",
+            "the bundle includes task logs, which may contain your users' data (use --no-logs to \
+             exclude them)",
         );
     }
     Ok(())

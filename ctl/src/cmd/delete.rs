@@ -1,5 +1,11 @@
 //! `delete`: deletes workloads and other user-deletable objects.
 
+use std::process::ExitCode;
+
+use dray_client::Client;
+use dray_model::namespace::qualify;
+use tonic::Code;
+
 use super::apply::project;
 use crate::connection::Connection;
 use crate::deletion::{DeleteOptions, delete_and_wait, delete_objects, report_when_deleted};
@@ -8,10 +14,6 @@ use crate::manifest::{self, ComposeArgs, Manifests};
 use crate::object::{self, ObjectKind, ObjectSelection};
 use crate::output::Printer;
 use crate::wait::WaitFlags;
-use dray_client::Client;
-use dray_model::namespace::qualify;
-use std::process::ExitCode;
-use tonic::Code;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,11 +66,12 @@ pub(crate) struct Args {
     /// Treat "not found" as a successful delete
     #[arg(long)]
     ignore_not_found: bool,
-    /// Delete a node even if it is not marked lost or tasks are waiting for it. The machine must be shut down
+    /// Delete a node even if it is not marked lost or tasks are waiting for it. The machine must be
+    /// shut down
     #[arg(long)]
     force: bool,
-    /// Also delete the workloads' volumes. By default, they are kept and reused by a workload with the same
-    /// name
+    /// Also delete the workloads' volumes. By default, they are kept and reused by a workload with
+    /// the same name
     #[arg(long)]
     volumes: bool,
     #[command(flatten)]
@@ -76,11 +79,16 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl delete`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let manifests = (!args.files.is_empty())
         .then(|| manifest::load(&args.files, &args.compose, connection))
         .transpose()?;
-    let Targets { first, others, namespaces } = targets(args, manifests.as_ref(), connection.namespace())?;
+    let Targets { first, others, namespaces } =
+        targets(args, manifests.as_ref(), connection.namespace())?;
     let client = connection.client()?;
     check_unambiguous(&client, &args.target, connection.namespace()).await?;
     if let Some(manifests) = &manifests {
@@ -97,10 +105,13 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     let (deleted, code) = delete_objects(&client, &first, options, out).await?;
     let mut codes = vec![code];
     for (kind, name) in others {
-        // In a dry run the workloads still use their secrets, so the schedulers would reject the deletion.
+        // In a dry run the workloads still use their secrets, so the schedulers would reject the
+        // deletion.
         if args.dry_run && is_secret(kind) {
             let kind = kind.singular();
-            out.line(format_args!("{kind}/{name} deleted, unless another workload uses it (dry run)"))?;
+            out.line(format_args!(
+                "{kind}/{name} deleted, unless another workload uses it (dry run)"
+            ))?;
             continue;
         }
         let other = ObjectSelection { kind, names: vec![name] };
@@ -113,7 +124,11 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     codes.push(delete_and_wait(&client, &namespaces, options, args.wait, out).await?);
     if let Some(project) = project.as_ref().filter(|_| args.volumes) {
         let kept = project::kept_volumes(&client, project).await?;
-        codes.push(delete_objects(&client, &kept, DeleteOptions { volumes: false, ..options }, out).await?.1);
+        codes.push(
+            delete_objects(&client, &kept, DeleteOptions { volumes: false, ..options }, out)
+                .await?
+                .1,
+        );
     }
     if let Some(project) = project.filter(|_| !args.dry_run) {
         project::delete_namespace(&client, &project, out).await?;
@@ -125,16 +140,29 @@ fn is_secret(kind: ObjectKind) -> bool {
     matches!(kind, ObjectKind::Secret | ObjectKind::Config)
 }
 
-/// Rejects arguments whose first word is both an object kind and a workload's name. For example, `cp` is
-/// short for `checkpoint`, so if a workload named `cp` exists, `delete cp web` could mean two workloads or
-/// one checkpoint.
-async fn check_unambiguous(client: &Client, args: &[String], namespace: &str) -> anyhow::Result<()> {
+/// Rejects arguments whose first word is both an object kind and a workload's name. For example,
+/// `cp` is short for `checkpoint`, so if a workload named `cp` exists, `delete cp web` could mean
+/// two workloads or one checkpoint.
+async fn check_unambiguous(
+    client: &Client,
+    args: &[String],
+    namespace: &str,
+) -> anyhow::Result<()> {
     let [first, second, ..] = args else { return Ok(()) };
     let Ok(kind) = first.parse::<ObjectKind>() else { return Ok(()) };
-    match object::get(client, ObjectKind::Workload, &qualify(&first.to_ascii_lowercase(), namespace)).await {
+    match object::get(
+        client,
+        ObjectKind::Workload,
+        &qualify(&first.to_ascii_lowercase(), namespace),
+    )
+    .await
+    {
         Ok(_) => {
-            let choices = format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.singular());
-            bail_usage!("{first:?} is ambiguous: it is both a workload and an object kind; use {choices}")
+            let choices =
+                format!("`workload/{first} workload/{second}` or `{}/{second}`", kind.singular());
+            bail_usage!(
+                "{first:?} is ambiguous: it is both a workload and an object kind; use {choices}"
+            )
         }
         Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
         Err(error) => Err(error.into()),
@@ -152,11 +180,13 @@ struct Targets {
 
 fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyhow::Result<Targets> {
     let defined = manifests.iter().flat_map(|manifests| &manifests.all);
-    let defined = defined.map(|manifest| Ok((manifest.kind().parse()?, manifest.name().to_owned())));
+    let defined =
+        defined.map(|manifest| Ok((manifest.kind().parse()?, manifest.name().to_owned())));
     let mut others: Vec<(ObjectKind, String)> = defined.collect::<Result<_, UsageError>>()?;
     others.sort_by_key(|(kind, _)| is_secret(*kind));
     let [workloads, namespaces] = [ObjectKind::Workload, ObjectKind::Namespace].map(|kind| {
-        let names = others.extract_if(.., |(other, _)| *other == kind).map(|(_, name)| name).collect();
+        let names =
+            others.extract_if(.., |(other, _)| *other == kind).map(|(_, name)| name).collect();
         ObjectSelection { kind, names }
     });
     if manifests.is_some() {
@@ -165,7 +195,8 @@ fn targets(args: &Args, manifests: Option<&Manifests>, namespace: &str) -> anyho
     if args.compose != ComposeArgs::default() {
         bail_usage!("--project-name, --profile and --env-file require -f");
     }
-    let target = ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target, namespace)?;
+    let target =
+        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target, namespace)?;
     if args.force && target.kind != ObjectKind::Node {
         bail_usage!("--force applies only to nodes");
     }

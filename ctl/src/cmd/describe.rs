@@ -1,12 +1,14 @@
 //! `describe`: shows the details of an object and its related objects.
 
+use std::process::ExitCode;
+
+use dray_client::Client;
+use dray_linux::clock::unix_ms;
+
 use super::top::usage::{fetch_task_usage, task_table};
 use crate::object::{self, Object, ObjectKind, ObjectSelection};
 use crate::output::{Printer, Scope, describe};
 use crate::{connections, render};
-use dray_client::Client;
-use dray_linux::clock::unix_ms;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -64,16 +66,20 @@ pub(super) async fn describe_objects(
             && let Ok(routed) = connections::routed_through(client, name).await
         {
             let routed = connections::summary(&routed);
-            out.line(format_args!("External connections: {}", routed.unwrap_or_else(|| "none".into())))?;
+            out.line(format_args!(
+                "External connections: {}",
+                routed.unwrap_or_else(|| "none".into())
+            ))?;
         }
     }
     Ok(())
 }
 
-/// Renders the CPU and memory usage and the recommended resource requests of a task, or of all tasks of a
-/// workload or node. Best effort: returns `None` on error.
+/// Renders the CPU and memory usage and the recommended resource requests of a task, or of all
+/// tasks of a workload or node. Best effort: returns `None` on error.
 async fn usage(client: &Client, object: &Object) -> Option<String> {
-    /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest first.
+    /// Maximum number of tasks in the usage table of `clusterctl describe`, which lists the busiest
+    /// first.
     const MAX_USAGE_ROWS: usize = 20;
     let kind = object.kind();
     let name = object.name();
@@ -90,7 +96,10 @@ async fn usage(client: &Client, object: &Object) -> Option<String> {
 }
 
 /// Fetches the objects related to `whole`, such as a workload's tasks and events.
-async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<(ObjectKind, Vec<Object>)>> {
+async fn related_objects(
+    client: &Client,
+    whole: &Object,
+) -> anyhow::Result<Vec<(ObjectKind, Vec<Object>)>> {
     let mut parts = Vec::new();
     for &kind in whole.kind().info().related {
         let all = object::list(client, kind, "").await?;
@@ -99,8 +108,8 @@ async fn related_objects(client: &Client, whole: &Object) -> anyhow::Result<Vec<
     Ok(parts)
 }
 
-/// Selects the most recent objects of `kind` that belong to the object `whole`, such as a workload's events,
-/// preserving their order.
+/// Selects the most recent objects of `kind` that belong to the object `whole`, such as a
+/// workload's events, preserving their order.
 pub(super) fn latest_related(whole: &Object, kind: ObjectKind, all: &[Object]) -> Vec<Object> {
     let whole_kind = whole.kind();
     let name = whole.name();

@@ -1,14 +1,16 @@
 //! `diff`: lists the changes to a task's filesystem. `diff -f` is delegated to the `apply` module.
 
+use std::process::ExitCode;
+
+use dray_client::{Client, RetryPolicy};
+use dray_proto::v1::{DiffRequest, FileChange};
+use serde_json::json;
+
 use super::apply;
 use crate::connection::Connection;
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::stream::container::{ContainerRef, ReportFormat, containers, next, reference};
-use dray_client::{Client, RetryPolicy};
-use dray_proto::v1::{DiffRequest, FileChange};
-use serde_json::json;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,9 +42,14 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl diff`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let Some(task) = &args.task else { return apply::diff(&args.manifests, connection, out).await };
-    list(&reference(task, args.container.as_deref())?, args.output, &connection.client()?, out).await
+    list(&reference(task, args.container.as_deref())?, args.output, &connection.client()?, out)
+        .await
 }
 
 async fn list(
@@ -62,7 +69,9 @@ async fn list(
             FileChange::Deleted => ('D', "deleted"),
         };
         match format {
-            ReportFormat::Table => out.line(format_args!("{letter} {}", printable(&change.path, "")))?,
+            ReportFormat::Table => {
+                out.line(format_args!("{letter} {}", printable(&change.path, "")))?
+            }
             ReportFormat::Json => items.push(json!({ "change": word, "path": change.path })),
         }
     }

@@ -1,10 +1,11 @@
 //! `doctor`: checks whether a machine has what Dray needs.
 
+use std::process::ExitCode;
+
 use crate::machine::{Finding, Machine, SshFlags};
 use crate::output::escape::printable;
 use crate::output::progress::step;
 use crate::output::{Format, Printer};
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,8 +34,9 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
     match args.output {
         Format::Data(encoding) => out.data(encoding, &findings)?,
         Format::Table | Format::Wide | Format::Name => {
-            let row =
-                |one: &Finding| [&one.topic, &one.message].map(|text| printable(text, "").to_string()).into();
+            let row = |one: &Finding| {
+                [&one.topic, &one.message].map(|text| printable(text, "").to_string()).into()
+            };
             out.table(&["CHECK", "RESULT"], findings.iter().map(row))?;
         }
     }

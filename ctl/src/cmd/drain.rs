@@ -1,4 +1,18 @@
-//! `drain`: migrates all tasks off a node, after printing which tasks can migrate and what blocks the others.
+//! `drain`: migrates all tasks off a node, after printing which tasks can migrate and what blocks
+//! the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use dray_api::Object as _;
+use dray_client::{Client, Selection, WatchEvent, request_id};
+use dray_proto::time::WireTime as _;
+use dray_proto::v1::node_service_client::NodeServiceClient;
+use dray_proto::v1::{
+    BlockedTask, DrainMethod, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration,
+    MigrationPhase, Node, Task, TaskPhase,
+};
 
 use super::EXIT_INTERRUPTED;
 use crate::connections;
@@ -8,24 +22,13 @@ use crate::output::progress::{Spinner, current_activity};
 use crate::output::text::{bytes, dry_suffix, manifest_duration};
 use crate::output::{Printer, enum_name, table};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
-use dray_api::Object as _;
-use dray_client::{Client, Selection, WatchEvent, request_id};
-use dray_proto::time::WireTime as _;
-use dray_proto::v1::node_service_client::NodeServiceClient;
-use dray_proto::v1::{
-    BlockedTask, DrainMethod, DrainNodeRequest, DrainNodeResponse, Event, Liveness, Migration,
-    MigrationPhase, Node, Task, TaskPhase,
-};
-use std::collections::{BTreeMap, BTreeSet};
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
-/// Interval for asking the scheduler again which tasks a drain can still migrate, while no migration is in
-/// progress.
+/// Interval for asking the scheduler again which tasks a drain can still migrate, while no
+/// migration is in progress.
 const PLAN_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Interval for checking whether connections from outside the cluster are still routed through a drained
-/// node.
+/// Interval for checking whether connections from outside the cluster are still routed through a
+/// drained node.
 const CONNECTIONS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const EXAMPLES: &str = "\
@@ -54,10 +57,13 @@ Examples:
 The exit code is 1 if tasks remain (or would remain) on the node, or if the node is lost before
 they have migrated. Ctrl-C only stops waiting; the drain continues.";
 
-const DRY_RUN_NOTE: &str = "migration blockers are from the last periodic check; to check a task now, run `clusterctl migrate TASK --dry-run`";
+const DRY_RUN_NOTE: &str = "migration blockers are from the last periodic check; to check a task \
+                            now, run `clusterctl migrate TASK --dry-run`";
 
-const BLOCKED_TASKS_HINT: &str = "if a task cannot be migrated, `clusterctl restart WORKLOAD` restarts all tasks of its \
-    workload, discarding their memory; tasks without volumes then leave the node. With `migration.fallback: restart`, a drain does that";
+const BLOCKED_TASKS_HINT: &str = "if a task cannot be migrated, `clusterctl restart WORKLOAD` \
+                                  restarts all tasks of its workload, discarding their memory; \
+                                  tasks without volumes then leave the node. With \
+                                  `migration.fallback: restart`, a drain does that";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
@@ -70,7 +76,8 @@ pub(crate) struct Args {
     /// Time to wait for external connections that are still routed through the node to close
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "no_wait")]
     connections: Option<Duration>,
-    /// Time until the machine goes down. Migrates several tasks at once, and freezes them longer if needed
+    /// Time until the machine goes down. Migrates several tasks at once, and freezes them longer if
+    /// needed
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     deadline: Option<Duration>,
     /// Show which tasks would migrate without making changes
@@ -92,7 +99,11 @@ impl Args {
 }
 
 /// Runs `clusterctl drain`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let node = &bare_name(ObjectKind::Node, &args.node)?;
     let started = Instant::now();
     let plan = drain(client, node, args.deadline, args.dry_run).await?;
@@ -100,27 +111,41 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     if args.dry_run {
         out.note(DRY_RUN_NOTE);
         let is_late = plan.fallbacks.iter().any(|fallback| fallback.method() == DrainMethod::Late);
-        return Ok(if plan.blocked.is_empty() && !is_late { ExitCode::SUCCESS } else { ExitCode::FAILURE });
+        return Ok(if plan.blocked.is_empty() && !is_late {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        });
     }
     if !args.wait.is_enabled() {
         return Ok(ExitCode::SUCCESS);
     }
     let what = format!("waiting for node/{node} (still draining)");
-    let emptied = with_timeout(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
+    let emptied =
+        with_timeout(client, &what, out, async |out| until_empty(client, node, &plan, out).await);
     let Some(DrainOutcome { remaining, lost }) = unless_interrupted(emptied).await? else {
         out.note(still_draining_note(node));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
     };
     for task in &lost {
-        out.warning(format_args!("{node} was lost before {task} was migrated: the task lost its memory and will restart on another node if possible"));
+        out.warning(format_args!(
+            "{node} was lost before {task} was migrated: the task lost its memory and will \
+             restart on another node if possible"
+        ));
     }
     if remaining.is_empty() && lost.is_empty() {
         out.line(format_args!("node/{node} drained"))?;
-        if let Some(late) = args.deadline.and_then(|deadline| started.elapsed().checked_sub(deadline)) {
-            out.warning(format_args!("the drain missed its deadline by {:.1} s", late.as_secs_f32()));
+        if let Some(late) =
+            args.deadline.and_then(|deadline| started.elapsed().checked_sub(deadline))
+        {
+            out.warning(format_args!(
+                "the drain missed its deadline by {:.1} s",
+                late.as_secs_f32()
+            ));
             return Ok(ExitCode::FAILURE);
         }
-        let outlived = wait_for_connections(client, node, args.connections.unwrap_or_default(), out);
+        let outlived =
+            wait_for_connections(client, node, args.connections.unwrap_or_default(), out);
         return Ok(unless_interrupted(outlived).await?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)));
     }
     for BlockedTask { task, reason } in &remaining {
@@ -133,7 +158,8 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::FAILURE)
 }
 
-/// Waits up to `limit` for external connections through the node to close, and warns about any that remain.
+/// Waits up to `limit` for external connections through the node to close, and warns about any that
+/// remain.
 async fn wait_for_connections(
     client: &Client,
     node: &str,
@@ -152,7 +178,8 @@ async fn wait_for_connections(
         if Instant::now() >= ends {
             drop(waiting);
             out.warning(format_args!(
-                "{left}; they will break if the machine shuts down (use `--connections 5m` to wait for them)"
+                "{left}; they will break if the machine shuts down (use `--connections 5m` to \
+                 wait for them)"
             ));
             return Ok(if limit.is_zero() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
@@ -178,17 +205,26 @@ async fn drain(
         deadline: deadline.and_then(dray_proto::time::duration),
         ..Default::default()
     };
-    Ok(client.call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await).await?)
+    Ok(client
+        .call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await)
+        .await?)
 }
 
-fn show(out: &mut Printer, node: &str, plan: &DrainNodeResponse, dry_run: bool) -> anyhow::Result<()> {
+fn show(
+    out: &mut Printer,
+    node: &str,
+    plan: &DrainNodeResponse,
+    dry_run: bool,
+) -> anyhow::Result<()> {
     let dry = dry_suffix(dry_run);
     out.line(format_args!("node/{node} draining{dry}"))?;
     let moving = plan.migrating.iter().map(|task| {
         match plan.fallbacks.iter().find(|fallback| fallback.task == *task) {
-            Some(fallback) => {
-                [task.clone(), enum_name::of(fallback.method()).to_string(), fallback.reason.clone()]
-            }
+            Some(fallback) => [
+                task.clone(),
+                enum_name::of(fallback.method()).to_string(),
+                fallback.reason.clone(),
+            ],
             None => [task.clone(), "migrate".into(), long_transfer(plan, task).unwrap_or_default()],
         }
     });
@@ -220,7 +256,8 @@ struct DrainOutcome {
     lost: Vec<String>,
 }
 
-/// Waits until every task has either left the draining node or turned out to be impossible to migrate.
+/// Waits until every task has either left the draining node or turned out to be impossible to
+/// migrate.
 async fn until_empty(
     client: &Client,
     node: &str,
@@ -260,14 +297,16 @@ async fn until_empty(
     }
 }
 
-/// Fetches which tasks a drain would still migrate and which are blocked, with a dry-run drain request. Fails
-/// if the node has been uncordoned.
+/// Fetches which tasks a drain would still migrate and which are blocked, with a dry-run drain
+/// request. Fails if the node has been uncordoned.
 async fn refresh_plan(client: &Client, node: &str) -> anyhow::Result<DrainNodeResponse> {
     if !client.get::<Node>(node).await?.draining {
         let uncordons = Selection::filter(format!("object=node/{node},reason=Uncordoned"));
         let events = client.list::<Event>(&uncordons).await?;
         let uncordon = events.iter().max_by_key(|event| event.index);
-        let user = uncordon.filter(|event| !event.by.is_empty()).map_or("an unknown user", |event| &event.by);
+        let user = uncordon
+            .filter(|event| !event.by.is_empty())
+            .map_or("an unknown user", |event| &event.by);
         anyhow::bail!("drain of node/{node} was canceled: the node was uncordoned by {user}");
     }
     drain(client, node, None, true).await
@@ -285,8 +324,8 @@ struct DrainTracker<'a> {
     blocked: BTreeSet<String>,
     /// Tasks that are running or about to run on the node.
     on_node: BTreeMap<String, TaskPhase>,
-    /// Tasks that were running on the draining node and have since been assigned to another node, by live
-    /// migration or otherwise.
+    /// Tasks that were running on the draining node and have since been assigned to another node,
+    /// by live migration or otherwise.
     reassigned: BTreeSet<String>,
     /// Tasks that migrated off the node successfully.
     migrated: BTreeSet<String>,
@@ -322,7 +361,8 @@ impl DrainTracker<'_> {
         }
     }
 
-    /// Records a migration watch event. Returns a message if a migration off the node has just finished.
+    /// Records a migration watch event. Returns a message if a migration off the node has just
+    /// finished.
     fn migration(&mut self, change: WatchEvent<Migration>) -> Option<String> {
         let migration = match change {
             WatchEvent::Updated(migration) => migration,
@@ -356,8 +396,9 @@ impl DrainTracker<'_> {
         })
     }
 
-    /// Returns the drained node's tasks that should have migrated but didn't; tasks known to be unmigratable
-    /// are excluded. The task watch may lag, so tasks that still appear to be on the node count too.
+    /// Returns the drained node's tasks that should have migrated but didn't; tasks known to be
+    /// unmigratable are excluded. The task watch may lag, so tasks that still appear to be on the
+    /// node count too.
     fn unmigrated(&self) -> Vec<String> {
         let all: BTreeSet<_> = self.reassigned.iter().chain(self.on_node.keys()).collect();
         all.into_iter()
@@ -370,8 +411,8 @@ impl DrainTracker<'_> {
         self.tasks_synced && self.migrations_synced
     }
 
-    /// Whether the task and migration watches have delivered their initial lists, and no migration to or from
-    /// the draining node is in progress.
+    /// Whether the task and migration watches have delivered their initial lists, and no migration
+    /// to or from the draining node is in progress.
     fn is_idle(&self) -> bool {
         self.is_synced() && self.active_migration().is_none()
     }
@@ -388,10 +429,13 @@ impl DrainTracker<'_> {
 
     fn progress(&self) -> String {
         let left = format!("{} left to migrate from {}", self.pending_count(), self.node);
-        let leaving = self.migrations.values().find(|one| one.source == self.node && !is_finished(one));
+        let leaving =
+            self.migrations.values().find(|one| one.source == self.node && !is_finished(one));
         let Some(migration) = leaving else {
             return match self.on_node.iter().find(|(_, phase)| **phase == TaskPhase::Stopping) {
-                Some((task, _)) => format!("{left}; {task} is stopping, within its `terminationGracePeriod`"),
+                Some((task, _)) => {
+                    format!("{left}; {task} is stopping, within its `terminationGracePeriod`")
+                }
                 None => left,
             };
         };
@@ -417,7 +461,8 @@ mod tests {
     #[test]
     fn progress_names_a_stopping_task() {
         let mut drain = DrainTracker::new("a", &[]);
-        let task = Task { node: "a".into(), phase: TaskPhase::Stopping.into(), ..Task::named("web-0") };
+        let task =
+            Task { node: "a".into(), phase: TaskPhase::Stopping.into(), ..Task::named("web-0") };
         drain.task(WatchEvent::Updated(task));
 
         assert!(drain.progress().contains("web-0 is stopping"));
@@ -431,7 +476,8 @@ mod tests {
                 let task = Task { node: node.into(), ..Task::named(id) };
                 let source = "a".into();
                 let phase = phase.into();
-                let migration = Migration { task: id.into(), source, phase, ..Migration::named(id) };
+                let migration =
+                    Migration { task: id.into(), source, phase, ..Migration::named(id) };
                 drain.task(WatchEvent::Updated(task));
                 drain.migration(WatchEvent::Updated(migration));
             }

@@ -1,4 +1,15 @@
-//! `edit`: opens the manifest of a workload or a namespace in an editor and applies the saved result.
+//! `edit`: opens the manifest of a workload or a namespace in an editor and applies the saved
+//! result.
+
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use dray_api::json::Json;
+use dray_model::namespace;
+use dray_proto::v1::{Namespace, Workload};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::{EXIT_INTERRUPTED, apply};
 use crate::connection::{Connection, variable};
@@ -6,14 +17,6 @@ use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::{Printer, yaml};
 use crate::wait::{WaitFlags, WaitGoal, unless_interrupted, wait_until_ready};
-use anyhow::{Context, ensure};
-use dray_api::json::Json;
-use dray_model::namespace;
-use dray_proto::v1::{Namespace, Workload};
-use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use tokio::signal::unix::{SignalKind, signal};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,18 +43,30 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl edit`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
-    let ObjectSelection { kind, names } =
-        ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &args.target, connection.namespace())?;
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
+    let ObjectSelection { kind, names } = ObjectSelection::parse_with_default_kind(
+        ObjectKind::Workload,
+        &args.target,
+        connection.namespace(),
+    )?;
     if ![ObjectKind::Workload, ObjectKind::Namespace].contains(&kind) {
-        bail_usage!("only workloads and namespaces can be edited, not objects of kind {}", kind.singular());
+        bail_usage!(
+            "only workloads and namespaces can be edited, not objects of kind {}",
+            kind.singular()
+        );
     }
     let [name] = &names[..] else {
         bail_usage!("only one {} can be edited at a time", kind.singular());
     };
 
-    // The name may be in another namespace than the current one, and its manifest must be applied there.
-    let connection = &Connection { namespace: Some(namespace::of(name).into()), ..connection.clone() };
+    // The name may be in another namespace than the current one, and its manifest must be applied
+    // there.
+    let connection =
+        &Connection { namespace: Some(namespace::of(name).into()), ..connection.clone() };
     // The manifest includes the object's etag, which lets `apply` detect concurrent changes.
     let object = match kind {
         ObjectKind::Namespace => Json::of(&connection.client()?.get::<Namespace>(name).await?),
@@ -60,8 +75,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     let before = yaml(&object.for_people())?;
     let path = write_temp_manifest(name, &before)?;
     let edited = open_editor(&path).await;
-    let after =
-        std::fs::read_to_string(&path).with_context(|| format!("failed to read {}", path.display()))?;
+    let after = std::fs::read_to_string(&path)
+        .with_context(|| format!("failed to read {}", path.display()))?;
     if after == before || after.trim().is_empty() {
         std::fs::remove_file(&path)?;
         edited?;
@@ -69,7 +84,9 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
         return Ok(ExitCode::SUCCESS);
     }
     let applied = match edited {
-        Ok(()) => unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out)).await,
+        Ok(()) => {
+            unless_interrupted(apply::run(&apply::Args::for_file(&path), connection, out)).await
+        }
         Err(error) => Err(error),
     };
     let applied = applied.and_then(|code| code.context("interrupted"));
@@ -91,7 +108,8 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     Ok(ready.map_or(ExitCode::from(EXIT_INTERRUPTED), |()| code))
 }
 
-/// Writes a manifest to a new temporary file that only this user can read. The caller removes the file.
+/// Writes a manifest to a new temporary file that only this user can read. The caller removes the
+/// file.
 pub(super) fn write_temp_manifest(name: &str, manifest: &str) -> anyhow::Result<PathBuf> {
     let file = tempfile::Builder::new().prefix(&format!("{name}-")).suffix(".yaml").tempfile();
     let mut file = file.context("failed to create a temporary file")?;

@@ -1,21 +1,23 @@
 //! `exec`: runs a command in a task's container, optionally with a TTY.
 
+use std::io::{IsTerminal, Read};
+use std::process::ExitCode;
+
+use anyhow::Context;
+use dray_client::{CallError, Client};
+use dray_proto::v1::exec_request::Message as Input;
+use dray_proto::v1::exec_response::Message as Output;
+use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart, TerminalSize};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::mpsc;
+use tonic::Streaming;
+
 use crate::env_var::parse_env_var;
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::stream::container::{containers, open_streams};
 use crate::terminal::{self, RawMode};
-use anyhow::Context;
-use dray_client::{CallError, Client};
-use dray_proto::v1::exec_request::Message as Input;
-use dray_proto::v1::exec_response::Message as Output;
-use dray_proto::v1::{ExecRequest, ExecResponse, ExecStart, TerminalSize};
-use std::io::{IsTerminal, Read};
-use std::process::ExitCode;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::mpsc;
-use tonic::Streaming;
 
 /// Maximum number of stdin bytes per gRPC message.
 const STDIN_CHUNK_BYTES: usize = 32 << 10;
@@ -80,7 +82,11 @@ impl Args {
 }
 
 /// Runs `clusterctl exec` and returns the remote command's exit code.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let no_terminal = args.tty && args.stdin && !std::io::stdin().is_terminal();
     if no_terminal {
         out.warning("unable to use a TTY: stdin is not a terminal");
@@ -91,7 +97,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         container: args.container.clone().unwrap_or_default(),
         command: args.command.clone(),
         user: args.user.clone().unwrap_or_default(),
-        env: args.env.iter().map(|variable| format!("{}={}", variable.name, variable.value)).collect(),
+        env: args
+            .env
+            .iter()
+            .map(|variable| format!("{}={}", variable.name, variable.value))
+            .collect(),
         working_dir: args.workdir.clone().unwrap_or_default(),
         tty,
         stdin: args.stdin,
@@ -139,8 +149,8 @@ fn send_stdin(requests: &mpsc::Sender<ExecRequest>) {
     }
 }
 
-/// Prints the remote command's output and forwards terminal resizes to it until it exits. Returns its exit
-/// code.
+/// Prints the remote command's output and forwards terminal resizes to it until it exits. Returns
+/// its exit code.
 async fn relay(
     mut output: Streaming<ExecResponse>,
     requests: mpsc::Sender<ExecRequest>,
@@ -151,7 +161,8 @@ async fn relay(
     let mut terminated = signal(SignalKind::terminate())?;
     let mut hung_up = signal(SignalKind::hangup())?;
     loop {
-        // Cancel-safe: a partial message stays in the stream, and an unreceived signal stays pending.
+        // Cancel-safe: a partial message stays in the stream, and an unreceived signal stays
+        // pending.
         tokio::select! {
             response = output.message() => {
                 let response = response.map_err(stream_error)?.context(CONNECTION_LOST)?;
@@ -165,8 +176,8 @@ async fn relay(
     }
 }
 
-/// Prints one message of the remote command's stdout or stderr, or returns the command's exit code if the
-/// message carries it.
+/// Prints one message of the remote command's stdout or stderr, or returns the command's exit code
+/// if the message carries it.
 fn show(response: ExecResponse, out: &mut Printer) -> std::io::Result<Option<u8>> {
     match response.message {
         Some(Output::Stdout(bytes)) => out.bytes(&bytes)?,
@@ -192,7 +203,8 @@ pub(super) async fn termination_signal(terminated: &mut Signal, hung_up: &mut Si
     }
 }
 
-/// Explains why a command's output has ended early. If the node has ended the command, it says so itself.
+/// Explains why a command's output has ended early. If the node has ended the command, it says so
+/// itself.
 fn stream_error(status: tonic::Status) -> anyhow::Error {
     let is_ended = status.code() == tonic::Code::FailedPrecondition;
     let error = anyhow::Error::from(CallError::from(status));
@@ -201,8 +213,9 @@ fn stream_error(status: tonic::Status) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::{Cli, Command};
     use clap::Parser;
+
+    use crate::cli::{Cli, Command};
 
     #[test]
     fn flags_after_command_are_passed_through() {
@@ -211,9 +224,16 @@ mod tests {
             ("exec -i redis-0 -- sh -c --timeout", &["sh", "-c", "--timeout"]),
             ("exec redis-0 -i -- -t", &["-t"]),
         ] {
-            let cli = Cli::try_parse_from(std::iter::once("clusterctl").chain(line.split_whitespace()));
-            let Ok(Cli { command: Command::Exec(args), .. }) = cli else { panic!("{line}: {cli:?}") };
-            assert_eq!((args.task.as_str(), args.command.join(" ")), ("redis-0", words.join(" ")), "{line}");
+            let cli =
+                Cli::try_parse_from(std::iter::once("clusterctl").chain(line.split_whitespace()));
+            let Ok(Cli { command: Command::Exec(args), .. }) = cli else {
+                panic!("{line}: {cli:?}")
+            };
+            assert_eq!(
+                (args.task.as_str(), args.command.join(" ")),
+                ("redis-0", words.join(" ")),
+                "{line}"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
 //! `explain`: prints the reference manifest from `docs/manifest.md`, which lists every field.
 
-use crate::output::Printer;
 use std::process::ExitCode;
+
+use crate::output::Printer;
 
 const MANIFEST_DOC: &str = include_str!("../../../docs/manifest.md");
 

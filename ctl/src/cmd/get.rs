@@ -2,20 +2,24 @@
 
 mod filter;
 
-use super::{ScopeFlag, style};
-use crate::cluster_status::client_without_quorum;
-use crate::error::bail_usage;
-use crate::object::{self, Namespacing, Object, ObjectKind, ObjectSelection, ObjectWatch, known_kinds};
-use crate::output::{Encoding, Format, PrintOptions, Printer, Scope, table};
-use crate::render;
-use crate::render::view::Change;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
 use dray_client::{CallError, Client, Selection, WatchEvent};
 use dray_linux::clock::unix_ms;
 use dray_proto::v1::Namespace;
 use filter::ObjectFilter;
-use std::collections::BTreeMap;
-use std::process::ExitCode;
-use std::time::Duration;
+
+use super::{ScopeFlag, style};
+use crate::cluster_status::client_without_quorum;
+use crate::error::bail_usage;
+use crate::object::{
+    self, Namespacing, Object, ObjectKind, ObjectSelection, ObjectWatch, known_kinds,
+};
+use crate::output::{Encoding, Format, PrintOptions, Printer, Scope, table};
+use crate::render;
+use crate::render::view::Change;
 
 /// How long `get` waits for a response before checking whether the schedulers have a quorum.
 const QUORUM_CHECK_DELAY: Duration = Duration::from_secs(3);
@@ -124,7 +128,12 @@ async fn show_all(
         out.note(none_found(client, "workloads, tasks or volumes", scope).await);
     } else {
         out.bytes(
-            lists.iter().map(|list| render::table(list, style)).collect::<Vec<_>>().join("\n").as_bytes(),
+            lists
+                .iter()
+                .map(|list| render::table(list, style))
+                .collect::<Vec<_>>()
+                .join("\n")
+                .as_bytes(),
         )?;
     }
     Ok(ExitCode::SUCCESS)
@@ -142,7 +151,8 @@ pub(super) async fn list(
     show(target, &ObjectFilter::default(), args, client, args.scope.or(namespace), out).await
 }
 
-/// Prints all objects of a kind, for `list` subcommands that have only `--output`, such as `image list`.
+/// Prints all objects of a kind, for `list` subcommands that have only `--output`, such as
+/// `image list`.
 pub(super) async fn print_all(
     client: &Client,
     kind: ObjectKind,
@@ -160,10 +170,12 @@ pub(super) async fn print_all(
 /// Says that a list is empty, and whether that is because its namespace doesn't exist.
 async fn none_found(client: &Client, what: &str, scope: Scope<'_>) -> String {
     match scope {
-        Scope::One(name) if scope != Scope::FULL_NAMES => match client.find::<Namespace>(name).await {
-            Ok(None) => format!("No {what} found: namespace {name} does not exist."),
-            Ok(Some(_)) | Err(_) => format!("No {what} found in namespace {name}."),
-        },
+        Scope::One(name) if scope != Scope::FULL_NAMES => {
+            match client.find::<Namespace>(name).await {
+                Ok(None) => format!("No {what} found: namespace {name} does not exist."),
+                Ok(Some(_)) | Err(_) => format!("No {what} found in namespace {name}."),
+            }
+        }
         Scope::One(_) | Scope::All => format!("No {what} found."),
     }
 }
@@ -179,16 +191,23 @@ async fn show(
     if !target.names.is_empty() && !args.selector.is_empty() {
         bail_usage!("names cannot be combined with --selector");
     }
-    if !target.names.is_empty() && scope == Scope::All && target.kind.namespacing() == Namespacing::InName {
-        bail_usage!("names cannot be combined with --all-namespaces; use -n NAMESPACE or NAME.NAMESPACE");
+    if !target.names.is_empty()
+        && scope == Scope::All
+        && target.kind.namespacing() == Namespacing::InName
+    {
+        bail_usage!(
+            "names cannot be combined with --all-namespaces; use -n NAMESPACE or NAME.NAMESPACE"
+        );
     }
     let scope = if target.kind.namespacing() == Namespacing::None { Scope::All } else { scope };
     let style = PrintOptions { headers: !args.no_headers, scope, ..style(args.output) };
     // Objects that are named, or whose events are asked for, may be in any namespace.
     let is_specific = !target.names.is_empty() || filter.names_objects();
-    let selection = target.kind.selection(&args.selector, if is_specific { Scope::All } else { scope });
+    let selection =
+        target.kind.selection(&args.selector, if is_specific { Scope::All } else { scope });
     if args.watch {
-        let shows = |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
+        let shows =
+            |object: &Object| is_named(&target, object) && filter.matches(object, style.now_ms);
         let watch = ObjectWatch::open(client, target.kind, selection).await?;
         return follow(client, watch, shows, WatchTable::new(target.kind, style), out).await;
     }
@@ -200,7 +219,8 @@ async fn show(
     let (mut objects, code) = tokio::select! {
         objects = fetch(client, &target, &selection) => (objects?, ExitCode::SUCCESS),
         Some(scheduler) = quorum_lost => {
-            out.warning("the schedulers have no quorum; showing the last known state, which may be stale");
+            out.warning("the schedulers have no quorum; showing the last known state, which may \
+                         be stale");
             let stale = Selection { allow_stale: true, ..selection.clone() };
             let mut objects = object::select(&scheduler, target.kind, &stale).await?;
             objects.retain(|object| is_named(&target, object));
@@ -214,10 +234,9 @@ async fn show(
         out.note(none_found(client, target.kind.plural(), scope).await);
     }
     out.objects(&objects, style, target.names.len() == 1)?;
-    if let Some(Object::Task(task)) = objects
-        .iter()
-        .find(|one| matches!(one, Object::Task(task) if task.node_silent && !task.message.is_empty()))
-    {
+    if let Some(Object::Task(task)) = objects.iter().find(
+        |one| matches!(one, Object::Task(task) if task.node_silent && !task.message.is_empty()),
+    ) {
         out.warning(&task.message);
     }
     Ok(code)
@@ -293,7 +312,8 @@ async fn follow(
     }
 }
 
-/// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable schedulers.
+/// Returns the next watch event. Without `--timeout`, waits indefinitely for unreachable
+/// schedulers.
 async fn next(
     client: &Client,
     watch: &mut ObjectWatch<'_>,
@@ -302,7 +322,9 @@ async fn next(
     loop {
         match watch.next().await {
             Err(CallError::Unreachable { .. }) if client.wait_limit().is_none() => {
-                out.warning("no scheduler is responding; the watch will resume once one is reachable");
+                out.warning(
+                    "no scheduler is responding; the watch will resume once one is reachable",
+                );
                 watch.until_served().await;
                 out.note("reconnected to a scheduler");
             }
@@ -311,8 +333,8 @@ async fn next(
     }
 }
 
-/// The table printed by `get --watch`. The objects that exist at the start are printed together, with aligned
-/// columns. Rows printed later may widen the columns, but never narrow them.
+/// The table printed by `get --watch`. The objects that exist at the start are printed together,
+/// with aligned columns. Rows printed later may widen the columns, but never narrow them.
 struct WatchTable<'a> {
     style: PrintOptions<'a>,
     kind: ObjectKind,

@@ -1,5 +1,5 @@
-//! `clusterctl image`: dispatches the subcommands that manage container images, and implements `import`,
-//! `list`, `tag` and `delete`.
+//! `clusterctl image`: dispatches the subcommands that manage container images, and implements
+//! `import`, `list`, `tag` and `delete`.
 
 pub(crate) mod build;
 mod export;
@@ -9,12 +9,9 @@ pub(super) mod progress;
 mod prune;
 mod remote;
 
-use super::{get, style};
-use crate::deletion::{self, DeleteOptions};
-use crate::object::{Object, ObjectKind, ObjectSelection};
-use crate::output::text::bytes;
-use crate::output::{Format, Printer, Scope};
-use crate::stream::upload;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
 use clap::Subcommand;
 use dray_api::Object as _;
 use dray_client::Client;
@@ -23,8 +20,13 @@ use dray_proto::v1::import_image_request::Message;
 use dray_proto::v1::{Image, ImportImageRequest, ImportImageStart, TagImageRequest};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+
+use super::{get, style};
+use crate::deletion::{self, DeleteOptions};
+use crate::object::{Object, ObjectKind, ObjectSelection};
+use crate::output::text::bytes;
+use crate::output::{Format, Printer, Scope};
+use crate::stream::upload;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -141,7 +143,11 @@ enum Command {
 }
 
 /// Runs a `clusterctl image` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Build(args) => build::run(args, client, out).await?,
         Command::Pull(args) => remote::pull(args, client, out).await?,
@@ -152,10 +158,15 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
         Command::Prune(args) => prune::run(args, client, out).await?,
         Command::Export(args) => return export::run(args, client, out).await,
         Command::Tag { source, target, output } => {
-            let request =
-                TagImageRequest { name: source.clone(), target: target.clone(), validate_only: false };
+            let request = TagImageRequest {
+                name: source.clone(),
+                target: target.clone(),
+                validate_only: false,
+            };
             let image = client
-                .call(async |channel| ImageServiceClient::new(channel).tag_image(request.clone()).await)
+                .call(async |channel| {
+                    ImageServiceClient::new(channel).tag_image(request.clone()).await
+                })
                 .await?;
             report(out, vec![image], "tagged", *output)?;
         }
@@ -175,24 +186,31 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     Ok(ExitCode::SUCCESS)
 }
 
-/// Uploads a container image archive to the cluster. If the scheduler fails during the upload, the upload
-/// restarts on another scheduler.
-async fn import(client: &Client, path: &Path, name: &str, out: &Printer) -> anyhow::Result<Vec<Image>> {
+/// Uploads a container image archive to the cluster. If the scheduler fails during the upload, the
+/// upload restarts on another scheduler.
+async fn import(
+    client: &Client,
+    path: &Path,
+    name: &str,
+    out: &Printer,
+) -> anyhow::Result<Vec<Image>> {
     anyhow::ensure!(!path.is_dir(), "{} is a directory; archive it with tar first", path.display());
     let size_bytes = upload::checked_size(path)?;
     // Ignore parse errors: the node reports what is wrong with the archive.
-    let names = if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
+    let names =
+        if name.is_empty() { names::in_archive(path).unwrap_or_default() } else { Vec::new() };
     let start = ImportImageStart { name: name.to_owned(), names };
     let import = async |channel, chunks: BoxStream<'static, _>| {
-        let messages = tokio_stream::once(Message::Start(start.clone())).chain(chunks.map(Message::Chunk));
+        let messages =
+            tokio_stream::once(Message::Start(start.clone())).chain(chunks.map(Message::Chunk));
         let requests = messages.map(|message| ImportImageRequest { message: Some(message) });
         ImageServiceClient::new(channel).import_image(requests).await
     };
     Ok(upload::send(client, (path, size_bytes), import, out).await?.items)
 }
 
-/// Prints the container images that a command produced. Human-readable output includes the verb `done`, such
-/// as "imported".
+/// Prints the container images that a command produced. Human-readable output includes the verb
+/// `done`, such as "imported".
 pub(super) fn report(
     out: &mut Printer,
     images: Vec<Image>,

@@ -1,22 +1,26 @@
-//! `ingress`: runs Caddy as the cluster's ingress. Its parts are ordinary objects; the leader writes the routes.
+//! `ingress`: runs Caddy as the cluster's ingress. Its parts are ordinary objects; the leader
+//! writes the routes.
 
-use super::apply::request::send;
-use crate::output::Printer;
-use crate::stream::container::{containers, next, open_streams};
-use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
+use std::ops::ControlFlow::{Break, Continue};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_api::manifest::{self, Definition};
 use dray_client::{Client, Selection, request_id};
 use dray_model::ingress::{
-    CADDYFILE_KEY, NAMESPACE, OPTIONS_CONFIG, OPTIONS_KEY, ROUTES_DIR, ROUTES_SECRET, STATUS_PORT, WORKLOAD,
+    CADDYFILE_KEY, NAMESPACE, OPTIONS_CONFIG, OPTIONS_KEY, ROUTES_DIR, ROUTES_SECRET, STATUS_PORT,
+    WORKLOAD,
 };
 use dray_model::namespace::{moved, short};
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{self as wire, exec_request, exec_response};
 use serde_json::{Value, json};
-use std::ops::ControlFlow::{Break, Continue};
-use std::path::PathBuf;
-use std::process::ExitCode;
+
+use super::apply::request::send;
+use crate::output::Printer;
+use crate::stream::container::{containers, next, open_streams};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready, with_timeout};
 
 const OPTIONS_DIR: &str = "/etc/caddy/options";
 const INTERNAL_CA: &str = "/data/caddy/pki/authorities/local/root.crt";
@@ -62,7 +66,8 @@ struct EnableArgs {
     /// Address that the ACME CA can write to about your certificates
     #[arg(long, value_name = "ADDRESS")]
     email: Option<String>,
-    /// Floating IP: an address, a pool, `auto`, or `none` for published ports (default: auto if there is a pool)
+    /// Floating IP: an address, a pool, `auto`, or `none` for published ports (default: auto if
+    /// there is a pool)
     #[arg(long, value_name = "ADDRESS")]
     floating_ip: Option<String>,
     /// Node port for HTTP, without a floating IP (default: 80)
@@ -83,7 +88,8 @@ struct EnableArgs {
     /// Image with Caddy 2.7 or newer, and a shell (default: caddy:2)
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
-    /// Print the manifests instead of applying them. Objects that would be kept as they are don't appear
+    /// Print the manifests instead of applying them. Objects that would be kept as they are don't
+    /// appear
     #[arg(long)]
     print: bool,
     #[command(flatten)]
@@ -101,7 +107,8 @@ impl ContainerSettings {
     async fn resolve(args: &EnableArgs, client: &Client) -> Result<ContainerSettings> {
         let workload = client.find::<wire::Workload>(WORKLOAD).await?;
         let present = workload.and_then(|workload| workload.spec?.template?.containers.pop());
-        let published = |port: u32| present.as_ref()?.ports.iter().find(|one| one.port == port)?.publish;
+        let published =
+            |port: u32| present.as_ref()?.ports.iter().find(|one| one.port == port)?.publish;
 
         Ok(ContainerSettings {
             http_port: args.http_port.map(u32::from).or(published(80)).unwrap_or(80),
@@ -129,21 +136,25 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
     let settings = ContainerSettings::resolve(args, client).await?;
     let documents = documents(args, &settings, client).await?;
     if args.print {
-        return documents
-            .iter()
-            .try_for_each(|document| out.line("---").map_err(Into::into).and_then(|()| out.yaml(document)));
+        return documents.iter().try_for_each(|document| {
+            out.line("---").map_err(Into::into).and_then(|()| out.yaml(document))
+        });
     }
     let definitions: Vec<_> = documents.iter().map(definition).collect::<Result<_>>()?;
     send(client, definitions, wire::ApplyRequest::default(), out).await?;
     if args.wait.is_enabled() {
-        wait_until_ready(client, vec![WaitGoal::after_apply(&client.get(WORKLOAD).await?)], out).await?;
+        wait_until_ready(client, vec![WaitGoal::after_apply(&client.get(WORKLOAD).await?)], out)
+            .await?;
     }
-    let floating_ip =
-        client.find::<wire::Task>(&task()).await?.map(|task| task.floating_ip).filter(|ip| !ip.is_empty());
+    let floating_ip = client
+        .find::<wire::Task>(&task())
+        .await?
+        .map(|task| task.floating_ip)
+        .filter(|ip| !ip.is_empty());
     match floating_ip {
-        Some(address) => {
-            out.line(format_args!("ingress enabled on {address}; point your hosts' DNS records at it"))?
-        }
+        Some(address) => out.line(format_args!(
+            "ingress enabled on {address}; point your hosts' DNS records at it"
+        ))?,
         None if args.wait.is_enabled() => out.line(format_args!(
             "ingress enabled on ports {} and {} of every node",
             settings.http_port, settings.https_port
@@ -154,16 +165,25 @@ async fn enable(args: &EnableArgs, client: &Client, out: &mut Printer) -> Result
 }
 
 /// Returns the ingress's manifests, without those that exist and that others write to.
-async fn documents(args: &EnableArgs, settings: &ContainerSettings, client: &Client) -> Result<Vec<Value>> {
+async fn documents(
+    args: &EnableArgs,
+    settings: &ContainerSettings,
+    client: &Client,
+) -> Result<Vec<Value>> {
     let document = |kind, name: &str, (field, content): (&str, Value)| json!({ "apiVersion": "dray/v1", "kind": kind, "metadata": { "name": name }, field: content });
     let mut documents = Vec::new();
     if client.find::<wire::Namespace>(NAMESPACE).await?.is_none() {
         documents.push(document("Namespace", NAMESPACE, ("spec", json!({}))));
     }
     if client.find::<wire::Secret>(ROUTES_SECRET).await?.is_none() {
-        let first =
-            format!("{{\n\tadmin off\n}}\n:{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond 404\n}}\n");
-        documents.push(document("Secret", ROUTES_SECRET, ("data", json!({ CADDYFILE_KEY: first }))));
+        let first = format!(
+            "{{\n\tadmin off\n}}\n:{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond 404\n}}\n"
+        );
+        documents.push(document(
+            "Secret",
+            ROUTES_SECRET,
+            ("data", json!({ CADDYFILE_KEY: first })),
+        ));
     }
     let floating_ip = match args.floating_ip.clone() {
         Some(chosen) => Some(chosen).filter(|chosen| chosen != "none"),
@@ -182,12 +202,15 @@ async fn documents(args: &EnableArgs, settings: &ContainerSettings, client: &Cli
 
 /// An ingress that exists keeps its address, because DNS points at it.
 async fn default_floating_ip(client: &Client) -> Result<Option<String>> {
-    if let Some(spec) = client.find::<wire::Workload>(WORKLOAD).await?.and_then(|workload| workload.spec) {
+    if let Some(spec) =
+        client.find::<wire::Workload>(WORKLOAD).await?.and_then(|workload| workload.spec)
+    {
         return Ok(Some(spec.floating_ip).filter(|ip| !ip.is_empty()));
     }
     let pools = client.list::<wire::IpPool>(&Selection::default()).await?;
-    let is_allowed =
-        |spec: wire::IpPoolSpec| spec.namespaces.is_empty() || spec.namespaces.contains(&NAMESPACE.into());
+    let is_allowed = |spec: wire::IpPoolSpec| {
+        spec.namespaces.is_empty() || spec.namespaces.contains(&NAMESPACE.into())
+    };
     Ok(pools.into_iter().filter_map(|pool| pool.spec).any(is_allowed).then(|| "auto".into()))
 }
 
@@ -244,13 +267,16 @@ async fn disable(client: &Client, out: &mut Printer) -> Result<()> {
             ..Default::default()
         };
         client
-            .call(async |channel| WorkloadServiceClient::new(channel).delete_workload(request.clone()).await)
+            .call(async |channel| {
+                WorkloadServiceClient::new(channel).delete_workload(request.clone()).await
+            })
             .await?;
     }
     let is_gone = |workload: Option<&wire::Workload>| workload.map_or(Break(()), |_| Continue(()));
     let gone = async |_: &mut Printer| Ok(client.wait(WORKLOAD, is_gone).await?);
     with_timeout(client, "waiting for the ingress to stop", out, gone).await?;
-    Ok(out.line(format_args!("ingress disabled; its certificates stay in volume {}/data", task()))?)
+    Ok(out
+        .line(format_args!("ingress disabled; its certificates stay in volume {}/data", task()))?)
 }
 
 async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
@@ -261,17 +287,21 @@ async fn print_ca(client: &Client, out: &mut Printer) -> Result<()> {
     };
     let first = wire::ExecRequest { message: Some(exec_request::Message::Start(start)) };
     let call = async |channel, requests| containers(channel).exec(requests).await;
-    let (_requests, mut responses) = open_streams(client, first, call)
-        .await
-        .context("failed to reach the ingress; try again, or see `clusterctl ingress enable` if it is off")?;
+    let (_requests, mut responses) = open_streams(client, first, call).await.context(
+        "failed to reach the ingress; try again, or see `clusterctl ingress enable` if it is off",
+    )?;
     loop {
-        match next(&mut responses).await?.context("the ingress has closed the connection; try again")?.message
+        match next(&mut responses)
+            .await?
+            .context("the ingress has closed the connection; try again")?
+            .message
         {
             Some(exec_response::Message::Stdout(bytes)) => out.bytes(&bytes)?,
             Some(exec_response::Message::ExitCode(0)) => return Ok(()),
             Some(exec_response::Message::ExitCode(_)) => {
                 bail!(
-                    "the internal CA doesn't exist yet: it is created for the first `*.localhost` host or `tls: internal` route"
+                    "the internal CA doesn't exist yet: it is created for the first `*.localhost` \
+                     host or `tls: internal` route"
                 )
             }
             Some(exec_response::Message::Stderr(_)) | None => {}

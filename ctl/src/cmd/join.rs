@@ -1,16 +1,18 @@
 //! `join`: joins this machine to a cluster with a token.
 
+use std::io::{IsTerminal as _, stdin};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::Context as _;
+use dray_pki::join::JoinToken;
+
 use crate::error::bail_usage;
 use crate::machine::settings::Settings;
 use crate::machine::setup::Setup;
 use crate::machine::{InstallFlags, Machine};
 use crate::output::Printer;
 use crate::output::progress::step;
-use anyhow::Context as _;
-use dray_pki::join::JoinToken;
-use std::io::{IsTerminal as _, stdin};
-use std::path::PathBuf;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,14 +45,18 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCode> {
     if args.misplaced.is_some() {
-        bail_usage!("pass the token on standard input or with --token-file, because `ps` shows arguments");
+        bail_usage!(
+            "pass the token on standard input or with --token-file, because `ps` shows arguments"
+        );
     }
     let token: JoinToken = read_token(args, out)?.parse()?;
     let machine = Machine::this().await?;
     machine.check_cluster(Some(token.cluster_id()))?;
     machine.prepare(&args.install, out).await?;
-    let setup = Setup::new(&machine, &args.settings, token.schedulers().first().map(String::as_str))?;
-    let starting = step(out, format!("joining cluster {}", token.cluster_id()), setup.join(&token)).await?;
+    let setup =
+        Setup::new(&machine, &args.settings, token.schedulers().first().map(String::as_str))?;
+    let starting =
+        step(out, format!("joining cluster {}", token.cluster_id()), setup.join(&token)).await?;
     if let Some(time_ms) = starting.filter(|_| !args.no_wait) {
         step(out, "waiting for the agent to connect".into(), setup.wait_for_agent(time_ms)).await?;
     }
@@ -66,5 +72,10 @@ fn read_token(args: &Args, out: &mut Printer) -> anyhow::Result<String> {
     if stdin().is_terminal() {
         out.note("Paste the join token, and press Enter:");
     }
-    stdin().lines().next().transpose().map(Option::unwrap_or_default).context("failed to read the token")
+    stdin()
+        .lines()
+        .next()
+        .transpose()
+        .map(Option::unwrap_or_default)
+        .context("failed to read the token")
 }

@@ -1,18 +1,20 @@
 //! `join-token`: creates, lists and revokes the tokens with which machines join.
 
-use crate::output::text::rfc3339;
-use crate::output::{Format, Printer};
+use std::process::ExitCode;
+use std::time::Duration;
+
 use anyhow::Context as _;
 use dray_api::json::Json;
 use dray_client::{Client, request_id};
 use dray_proto::time::{self, WireTime as _};
 use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{
-    CreateJoinTokenRequest, DeleteJoinTokenRequest, GetJoinTokensRequest, GetJoinTokensResponse, JoinToken,
-    JoinTokenKind,
+    CreateJoinTokenRequest, DeleteJoinTokenRequest, GetJoinTokensRequest, GetJoinTokensResponse,
+    JoinToken, JoinTokenKind,
 };
-use std::process::ExitCode;
-use std::time::Duration;
+
+use crate::output::text::rfc3339;
+use crate::output::{Format, Printer};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -79,14 +81,22 @@ pub(super) struct LabelFlags {
 
 impl LabelFlags {
     /// Returns the request for a token with these labels.
-    pub(super) fn request(&self, kind: JoinTokenKind, node: Option<&str>) -> CreateJoinTokenRequest {
+    pub(super) fn request(
+        &self,
+        kind: JoinTokenKind,
+        node: Option<&str>,
+    ) -> CreateJoinTokenRequest {
         let labels = self.labels.iter().cloned().collect();
         let node = node.unwrap_or_default().into();
         CreateJoinTokenRequest { kind: kind.into(), labels, node, ..Default::default() }
     }
 }
 
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Create { scheduler, reusable, name, ttl, labels } => {
             let kind = match (scheduler, reusable) {
@@ -95,7 +105,11 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
                 _ => JoinTokenKind::Node,
             };
             let (token, text) = create(client, labels.request(kind, name.as_deref()), *ttl).await?;
-            out.note(format_args!("join token {} expires at {}", token.id, rfc3339(token.expires_at.ms())));
+            out.note(format_args!(
+                "join token {} expires at {}",
+                token.id,
+                rfc3339(token.expires_at.ms())
+            ));
             out.line(text)?;
         }
         Command::List { output } => list(*output, client, out).await?,
@@ -114,12 +128,14 @@ async fn create(
     ttl: Duration,
 ) -> anyhow::Result<(JoinToken, String)> {
     let request = CreateJoinTokenRequest { lifetime: time::duration(ttl), ..request };
-    let create = async |channel| TrustServiceClient::new(channel).create_join_token(request.clone()).await;
+    let create =
+        async |channel| TrustServiceClient::new(channel).create_join_token(request.clone()).await;
     let created = client.call(create).await?;
     Ok((created.token.unwrap_or_default(), created.text))
 }
 
-/// Calls `join` with the text of a token that exists only until then. Returns the node that has used the token.
+/// Calls `join` with the text of a token that exists only until then. Returns the node that has
+/// used the token.
 pub(super) async fn with_token(
     client: &Client,
     request: CreateJoinTokenRequest,
@@ -130,20 +146,29 @@ pub(super) async fn with_token(
     let all = get_all(client).await;
     // On failure, the token expires.
     let _ = delete(client, &token.id).await;
-    let used = joined.and(all)?.tokens.into_iter().find(|one| one.id == token.id && !one.used_by.is_empty());
+    let used = joined
+        .and(all)?
+        .tokens
+        .into_iter()
+        .find(|one| one.id == token.id && !one.used_by.is_empty());
     Ok(used.context("the machine hasn't used its join token; repeat the command")?.used_by)
 }
 
 async fn get_all(client: &Client) -> anyhow::Result<GetJoinTokensResponse> {
     Ok(client
-        .call(async |channel| TrustServiceClient::new(channel).get_join_tokens(GetJoinTokensRequest {}).await)
+        .call(async |channel| {
+            TrustServiceClient::new(channel).get_join_tokens(GetJoinTokensRequest {}).await
+        })
         .await?)
 }
 
 async fn delete(client: &Client, id: &str) -> anyhow::Result<()> {
-    let request = DeleteJoinTokenRequest { id: id.into(), request_id: request_id(), validate_only: false };
+    let request =
+        DeleteJoinTokenRequest { id: id.into(), request_id: request_id(), validate_only: false };
     client
-        .call(async |channel| TrustServiceClient::new(channel).delete_join_token(request.clone()).await)
+        .call(async |channel| {
+            TrustServiceClient::new(channel).delete_join_token(request.clone()).await
+        })
         .await?;
     Ok(())
 }
@@ -151,9 +176,16 @@ async fn delete(client: &Client, id: &str) -> anyhow::Result<()> {
 async fn list(format: Format, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let all = get_all(client).await?;
     let row = |token: &JoinToken| {
-        let labels: Vec<String> = token.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let labels: Vec<String> =
+            token.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         let kind = format!("{:?}", token.kind()).to_lowercase();
-        vec![token.id.clone(), kind, rfc3339(token.expires_at.ms()), token.used_by.clone(), labels.join(",")]
+        vec![
+            token.id.clone(),
+            kind,
+            rfc3339(token.expires_at.ms()),
+            token.used_by.clone(),
+            labels.join(","),
+        ]
     };
     match format {
         Format::Data(encoding) => out.data(encoding, &Json::of(&all))?,

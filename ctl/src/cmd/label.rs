@@ -1,13 +1,15 @@
 //! `label`: updates a node's labels without restarting its agent.
 
+use std::process::ExitCode;
+
+use dray_client::{Client, request_id};
+use dray_proto::v1::LabelNodeRequest;
+use dray_proto::v1::node_service_client::NodeServiceClient;
+
 use crate::error::bail_usage;
 use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
-use dray_client::{Client, request_id};
-use dray_proto::v1::LabelNodeRequest;
-use dray_proto::v1::node_service_client::NodeServiceClient;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,7 +39,11 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl label`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let mut request = LabelNodeRequest {
         name: bare_name(ObjectKind::Node, &args.node)?,
         request_id: request_id(),
@@ -53,7 +59,9 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             }
         }
     }
-    client.call(async |channel| NodeServiceClient::new(channel).label_node(request.clone()).await).await?;
+    client
+        .call(async |channel| NodeServiceClient::new(channel).label_node(request.clone()).await)
+        .await?;
     out.line(format_args!("{}/{} labeled{}", args.kind, request.name, dry_suffix(args.dry_run)))?;
     Ok(ExitCode::SUCCESS)
 }

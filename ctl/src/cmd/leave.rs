@@ -1,9 +1,10 @@
 //! `leave`: stops Dray on this machine, and deletes what it has left there.
 
+use std::process::ExitCode;
+
 use crate::machine::{Machine, Role};
 use crate::output::Printer;
 use crate::output::progress::step;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,13 +38,15 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> anyhow::Result<ExitCo
     for (role, what, contents) in
         roles.into_iter().filter(|(role, ..)| args.only.is_none_or(|only| only == *role))
     {
-        let files = format!("its keys, and its data in {}, including {contents}", machine.data_dir(role));
+        let files =
+            format!("its keys, and its data in {}, including {contents}", machine.data_dir(role));
         match (args.yes, args.keep_data) {
             (false, true) => out.line(format_args!("would stop {what}"))?,
             (false, false) => out.line(format_args!("would stop {what}, and delete {files}"))?,
             (true, true) => step(out, format!("stopping {what}"), machine.stop(role)).await?,
             (true, false) => {
-                step(out, format!("stopping {what}, and deleting {files}"), machine.erase(role)).await?
+                step(out, format!("stopping {what}, and deleting {files}"), machine.erase(role))
+                    .await?
             }
         }
     }

@@ -3,21 +3,24 @@
 mod ports;
 mod status;
 
-use crate::connection::Connection;
-use crate::output::progress::Spinner;
-use crate::output::text::count;
-use crate::output::{Format, Printer};
-use anyhow::{Context, Result, bail, ensure};
-use clap::Subcommand;
-use dray_local::{
-    Binaries, Cluster, DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Retain, Role, UpOptions,
-};
-use nix::sys::signal::Signal;
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Subcommand;
+use dray_local::{
+    Binaries, Cluster, DEFAULT_DIR, Layout, MAX_NODES, MAX_SCHEDULERS, Member, Retain, Role,
+    UpOptions,
+};
+use nix::sys::signal::Signal;
+
+use crate::connection::Connection;
+use crate::output::progress::Spinner;
+use crate::output::text::count;
+use crate::output::{Format, Printer};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -169,8 +172,8 @@ struct UpArgs {
     /// Number of nodes (default: 3)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_NODES)))]
     nodes: Option<u8>,
-    /// Number of hollow (simulated) nodes, for scalability tests. Schedulers treat them as real nodes, but
-    /// they run no containers. Their workloads can use any imported image
+    /// Number of hollow (simulated) nodes, for scalability tests. Schedulers treat them as real
+    /// nodes, but they run no containers. Their workloads can use any imported image
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=20_000))]
     hollow: Option<u32>,
     /// Total CPU limit for the tasks on each node (default: 2)
@@ -185,11 +188,12 @@ struct UpArgs {
     /// Override a setting in the `timing` section of the scheduler configuration (repeatable)
     #[arg(long, value_name = "KEY=NUMBER", value_parser = parse_timing)]
     timing: Vec<(String, u64)>,
-    /// Isolate the cluster from the host network: no internet access, and no published ports on localhost
+    /// Isolate the cluster from the host network: no internet access, and no published ports on
+    /// localhost
     #[arg(long)]
     isolated: bool,
-    /// Copy a migrating task's files and volumes, as separate machines do, instead of handing its mounts over.
-    /// The nodes share a kernel, so the files then get other device numbers
+    /// Copy a migrating task's files and volumes, as separate machines do, instead of handing its
+    /// mounts over. The nodes share a kernel, so the files then get other device numbers
     #[arg(long)]
     copy_files: bool,
     /// Run each scheduler on the machine of a node, so that they fail and reboot together
@@ -210,7 +214,10 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
         Command::Up(up) => bring_up(dir, &up.cluster_options(), up.wait, out).await?,
         Command::AddNode => {
             let nodes = open_existing(dir)?.layout().nodes;
-            ensure!(nodes < MAX_NODES, "cannot add a node: a local cluster is limited to {MAX_NODES} nodes");
+            ensure!(
+                nodes < MAX_NODES,
+                "cannot add a node: a local cluster is limited to {MAX_NODES} nodes"
+            );
             bring_up(
                 dir,
                 &UpOptions { nodes: Some(nodes + 1), ..UpOptions::default() },
@@ -250,12 +257,18 @@ pub(crate) async fn run(args: &Args, out: &mut Printer) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut Printer) -> Result<()> {
+async fn bring_up(
+    dir: &Path,
+    options: &UpOptions,
+    timeout: Duration,
+    out: &mut Printer,
+) -> Result<()> {
     let start = Instant::now();
     let binaries = Binaries::next_to_current_exe()?;
     if options.labels.is_some() && Cluster::open(dir)?.is_some() {
         out.warning(
-            "--label takes effect when the agent restarts; use `clusterctl label node` to change a label immediately",
+            "--label takes effect when the agent restarts; use `clusterctl label node` to change \
+             a label immediately",
         );
     }
     if (options.cpu.is_some() || options.memory.is_some()) && Cluster::open(dir)?.is_some() {
@@ -267,8 +280,9 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
         let cluster = Cluster::up(dir, options, &binaries, &mut on_progress).await?;
         cluster.until_ready(timeout, &mut on_progress).await.map(|()| cluster)
     };
-    let cluster =
-        up.await.context("failed to start the local cluster (run `clusterctl local down` to clean up)")?;
+    let cluster = up
+        .await
+        .context("failed to start the local cluster (run `clusterctl local down` to clean up)")?;
     drop(waiting);
     let Layout { dir, schedulers, nodes, .. } = cluster.layout();
     let schedulers = count(schedulers, "scheduler");
@@ -276,7 +290,10 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
     let took = start.elapsed().as_secs_f64();
     out.note(format_args!("{schedulers} and {nodes} ready in {} ({took:.1}s)", dir.display()));
     if crate::context::resolve(Connection::default()).is_ok_and(|next| next.local_dir().is_none()) {
-        out.warning("clusterctl is set to use another cluster; run `clusterctl context use default`, and unset DRAY_SERVER");
+        out.warning(
+            "clusterctl is set to use another cluster; run `clusterctl context use default`, and \
+             unset DRAY_SERVER",
+        );
     }
     Ok(())
 }
@@ -284,18 +301,20 @@ async fn bring_up(dir: &Path, options: &UpOptions, timeout: Duration, out: &mut 
 fn take_down(dir: &Path, keep_data: bool, out: &mut Printer) -> Result<()> {
     let mut waiting = Spinner::new(out);
     let retain = if keep_data { Retain::Data } else { Retain::Nothing };
-    dray_local::tear_down(dir, retain, &mut |text| waiting.set_message(out, format!("removing {text}")))
-        .context("failed to fully remove the local cluster; run `clusterctl local down` again")
+    dray_local::tear_down(dir, retain, &mut |text| {
+        waiting.set_message(out, format!("removing {text}"))
+    })
+    .context("failed to fully remove the local cluster; run `clusterctl local down` again")
 }
 
-/// Replaces this process with `command`, inside the namespaces of one of the local cluster's simulated
-/// machines. Returns only on failure.
+/// Replaces this process with `command`, inside the namespaces of one of the local cluster's
+/// simulated machines. Returns only on failure.
 fn exec(cluster: &Cluster, member: Member, command: &[OsString]) -> Result<()> {
     let [program, arguments @ ..] = command else { bail!("a command is required") };
     let here = std::env::current_dir();
     cluster.inside(member, || {
-        // Entering the mount namespace resets the working directory to `/`. Stay there if the caller's
-        // directory doesn't exist on the node.
+        // Entering the mount namespace resets the working directory to `/`. Stay there if the
+        // caller's directory doesn't exist on the node.
         let _ = here.and_then(std::env::set_current_dir);
         let failed = std::process::Command::new(program).args(arguments).exec();
         Err(failed).with_context(|| format!("failed to run {}", program.display()))
@@ -304,8 +323,12 @@ fn exec(cluster: &Cluster, member: Member, command: &[OsString]) -> Result<()> {
 
 /// Opens the local cluster in `dir`, failing if there is none.
 fn open_existing(dir: &Path) -> Result<Cluster> {
-    let missing =
-        || format!("no local cluster found in {}; run `clusterctl local up` to start one", dir.display());
+    let missing = || {
+        format!(
+            "no local cluster found in {}; run `clusterctl local up` to start one",
+            dir.display()
+        )
+    };
     Cluster::open(dir)?.with_context(missing)
 }
 
@@ -313,12 +336,17 @@ fn member(cluster: &Cluster, name: &str) -> Result<Member> {
     let members = cluster.layout().members();
     let known = || members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let found = Member::parse(name).filter(|member| members.contains(member));
-    found.with_context(|| format!("{name:?} not found in the local cluster; valid names: {}", known()))
+    found.with_context(|| {
+        format!("{name:?} not found in the local cluster; valid names: {}", known())
+    })
 }
 
 fn require_root() -> Result<()> {
     let root = nix::unistd::geteuid().is_root();
-    ensure!(root, "a local cluster requires root to manage namespaces, mounts and cgroups; try sudo");
+    ensure!(
+        root,
+        "a local cluster requires root to manage namespaces, mounts and cgroups; try sudo"
+    );
     Ok(())
 }
 
@@ -363,7 +391,8 @@ fn parse_label(text: &str) -> Result<(u8, String, String), String> {
 fn parse_timing(text: &str) -> Result<(String, u64), String> {
     let parsed = || {
         let (key, value) = text.split_once('=')?;
-        let plain = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+        let plain =
+            !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
         Some((key.to_owned(), value.parse().ok().filter(|_| plain)?))
     };
     parsed().ok_or_else(|| "must be KEY=NUMBER, such as tick_ms=20".to_owned())
@@ -386,9 +415,15 @@ mod tests {
         }
         assert_eq!(parse_label("node-2:a/b=c=d"), Ok((2, "a/b".to_owned(), "c=d".to_owned())));
         assert!(
-            ["node:a=b", "node-2:a", "scheduler-1:a=b", ""].iter().all(|text| parse_label(text).is_err())
+            ["node:a=b", "node-2:a", "scheduler-1:a=b", ""]
+                .iter()
+                .all(|text| parse_label(text).is_err())
         );
         assert_eq!(parse_timing("tick_ms=20"), Ok(("tick_ms".to_owned(), 20)));
-        assert!(["tick_ms", "=2", "a b=2", "x=y", "x=-1"].iter().all(|text| parse_timing(text).is_err()));
+        assert!(
+            ["tick_ms", "=2", "a b=2", "x=y", "x=-1"]
+                .iter()
+                .all(|text| parse_timing(text).is_err())
+        );
     }
 }

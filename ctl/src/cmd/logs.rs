@@ -1,13 +1,14 @@
-//! `logs`: prints container logs. With `-f`, the scheduler follows a log across restarts and migrations;
-//! if the scheduler is lost, another one resumes at the last cursor.
+//! `logs`: prints container logs. With `-f`, the scheduler follows a log across restarts and
+//! migrations; if the scheduler is lost, another one resumes at the last cursor.
 
 mod lines;
 
-use crate::error::bail_usage;
-use crate::object::{ObjectKind, bare_name, tasks_of};
-use crate::output::text::rfc3339;
-use crate::output::{Printer, Scope, is_terminal};
-use crate::stream::container::containers;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::process::ExitCode;
+use std::time::Duration;
+
 use dray_api::Object as _;
 use dray_client::{ATTEMPT_TIMEOUT, CallError, Client, RetryPolicy};
 use dray_model::ids::TaskId;
@@ -15,12 +16,13 @@ use dray_proto::time::{self, WireTime};
 use dray_proto::v1::{LogLine, LogsRequest, LogsResponse, Stream, Task, Workload};
 use futures::{StreamExt, TryStreamExt, stream};
 use lines::LineAssembler;
-use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::ops::ControlFlow;
-use std::process::ExitCode;
-use std::time::Duration;
 use tonic::{Code, Streaming};
+
+use crate::error::bail_usage;
+use crate::object::{ObjectKind, bare_name, tasks_of};
+use crate::output::text::rfc3339;
+use crate::output::{Printer, Scope, is_terminal};
+use crate::stream::container::containers;
 
 /// Delay before reopening a log stream that has broken.
 const RECONNECT_DELAY: Duration = Duration::from_millis(300);
@@ -101,14 +103,20 @@ pub(crate) async fn run(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     if namespace.parse::<u64>().is_ok() {
-        out.note(format_args!("-n selects a namespace; for the last lines, use --tail {namespace}"));
+        out.note(format_args!(
+            "-n selects a namespace; for the last lines, use --tail {namespace}"
+        ));
     }
     let out = RefCell::new(out);
     let tasks = match &args.task {
         Some(name) => tasks_named(client, &bare_name(ObjectKind::Task, name)?).await?,
         None => {
-            tasks_by_selector(client, args.selector.as_deref().unwrap_or_default(), args.scope.or(namespace))
-                .await?
+            tasks_by_selector(
+                client,
+                args.selector.as_deref().unwrap_or_default(),
+                args.scope.or(namespace),
+            )
+            .await?
         }
     };
     if let ([task], Some(_)) = (&tasks[..], &args.task) {
@@ -121,11 +129,16 @@ pub(crate) async fn run(
         let prefix = format!("[{name}] ");
         LogPrinter { prefix, ..LogPrinter::new(args, name, client, &out) }.run_or_warn()
     });
-    let all_read = stream::iter(logs).buffered(concurrency).try_fold(true, async |all, read| Ok(all && read));
+    let all_read =
+        stream::iter(logs).buffered(concurrency).try_fold(true, async |all, read| Ok(all && read));
     Ok(if all_read.await? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-async fn tasks_by_selector(client: &Client, selector: &str, scope: Scope<'_>) -> anyhow::Result<Vec<String>> {
+async fn tasks_by_selector(
+    client: &Client,
+    selector: &str,
+    scope: Scope<'_>,
+) -> anyhow::Result<Vec<String>> {
     let tasks = client.list::<Task>(&ObjectKind::Task.selection(selector, scope)).await?;
     if tasks.is_empty() {
         bail_usage!("no tasks match the selector {selector}");
@@ -143,7 +156,8 @@ async fn tasks_named(client: &Client, name: &str) -> anyhow::Result<Vec<String>>
     let theirs = tasks_of(client, name).await?;
     anyhow::ensure!(
         !theirs.is_empty(),
-        "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the last one failed"
+        "workload/{name} has no tasks; run `clusterctl rollout history {name}` to see why the \
+         last one failed"
     );
     Ok(theirs.iter().map(|task| task.name().into()).collect())
 }
@@ -153,13 +167,14 @@ struct LogPrinter<'a> {
     args: &'a Args,
     client: &'a Client,
     out: &'a RefCell<&'a mut Printer>,
-    /// Printed before each log line: `[TASK] ` when showing the logs of several tasks, otherwise empty.
+    /// Printed before each log line: `[TASK] ` when showing the logs of several tasks, otherwise
+    /// empty.
     prefix: String,
-    /// The next logs request to send. It is updated as lines arrive, so that a reopened stream resumes after
-    /// the last line received.
+    /// The next logs request to send. It is updated as lines arrive, so that a reopened stream
+    /// resumes after the last line received.
     request: LogsRequest,
-    /// Reassembles log lines that arrive in fragments, so that a prefix or timestamp is added only once per
-    /// line.
+    /// Reassembles log lines that arrive in fragments, so that a prefix or timestamp is added only
+    /// once per line.
     lines: LineAssembler,
     /// The output streams (stdout, stderr) whose last printed log text didn't end with a newline.
     mid_line: BTreeSet<Stream>,
@@ -247,7 +262,10 @@ impl<'a> LogPrinter<'a> {
 
     /// Prints the log lines from a gRPC stream until it closes. Returns `Continue` if a followed
     /// stream broke and should be reopened.
-    async fn copy(&mut self, mut stream: Streaming<LogsResponse>) -> anyhow::Result<ControlFlow<()>> {
+    async fn copy(
+        &mut self,
+        mut stream: Streaming<LogsResponse>,
+    ) -> anyhow::Result<ControlFlow<()>> {
         loop {
             let response = match stream.message().await {
                 Ok(Some(response)) => response,
@@ -262,7 +280,8 @@ impl<'a> LogPrinter<'a> {
             }
             // Resume the next stream where this one left off.
             let after = response.read.or(self.request.after);
-            self.request = LogsRequest { after, tail_lines: None, since: None, ..self.request.clone() };
+            self.request =
+                LogsRequest { after, tail_lines: None, since: None, ..self.request.clone() };
         }
     }
 
@@ -279,7 +298,11 @@ impl<'a> LogPrinter<'a> {
     }
 
     fn print_line(&self, line: &LogLine) -> std::io::Result<()> {
-        let time = if self.args.timestamps { format!("{} ", rfc3339(line.at.ms())) } else { String::new() };
+        let time = if self.args.timestamps {
+            format!("{} ", rfc3339(line.at.ms()))
+        } else {
+            String::new()
+        };
         self.out
             .borrow_mut()
             .log(line.stream(), &[self.prefix.as_bytes(), time.as_bytes(), &line.text].concat())

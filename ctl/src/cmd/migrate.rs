@@ -5,11 +5,9 @@ mod dry_run;
 pub(super) mod follow;
 mod start;
 
-use super::{EXIT_INTERRUPTED, style};
-use crate::error::bail_usage;
-use crate::object::{Object, ObjectKind, bare_name, bare_names};
-use crate::output::{Format, Printer};
-use crate::wait::WaitFlags;
+use std::process::ExitCode;
+use std::time::Duration;
+
 use clap::ValueEnum;
 use dray_api::Object as _;
 use dray_client::{CallError, Client, request_id};
@@ -20,9 +18,13 @@ use dray_proto::status::violations;
 use dray_proto::time;
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{self as wire, CancelMigrationRequest, Migration, MigrationPolicy};
-use std::process::ExitCode;
-use std::time::Duration;
 use tonic::Status;
+
+use super::{EXIT_INTERRUPTED, style};
+use crate::error::bail_usage;
+use crate::object::{Object, ObjectKind, bare_name, bare_names};
+use crate::output::{Format, Printer};
+use crate::wait::WaitFlags;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -96,7 +98,8 @@ struct MigrationParamsArgs {
     /// Memory transfer mode
     #[arg(long, value_enum)]
     mode: Option<Mode>,
-    /// Target downtime, such as 50ms or 1s. The task is frozen once the estimated freeze time is below this
+    /// Target downtime, such as 50ms or 1s. The task is frozen once the estimated freeze time is
+    /// below this
     #[arg(long, value_name = "DURATION", value_parser = parse_nonzero_duration)]
     downtime_budget: Option<Duration>,
     /// Hard limit on the freeze time, such as 2s. A longer freeze is aborted
@@ -117,8 +120,8 @@ struct MigrationParamsArgs {
     /// What to verify on the target node before the migration commits
     #[arg(long, value_enum)]
     verify: Option<Verification>,
-    /// Migrate a task with file locks or open databases even if its files get other device or inode numbers.
-    /// The task may then corrupt its data
+    /// Migrate a task with file locks or open databases even if its files get other device or inode
+    /// numbers. The task may then corrupt its data
     #[arg(long)]
     allow_file_renumbering: bool,
 }
@@ -127,8 +130,8 @@ struct MigrationParamsArgs {
 enum Verification {
     /// Compare the kernel state of the restored processes with that of the originals (CRIU only)
     State = wire::Verification::State as isize,
-    /// Also compare checksums of all memory, files and volumes on the source and target nodes. The task stays
-    /// frozen while both nodes read them
+    /// Also compare checksums of all memory, files and volumes on the source and target nodes. The
+    /// task stays frozen while both nodes read them
     Contents = wire::Verification::Contents as isize,
 }
 
@@ -161,8 +164,8 @@ enum Mode {
     Precopy = wire::MigrationMode::Precopy as isize,
     /// Freeze the task while all memory is copied
     Stopcopy = wire::MigrationMode::Stopcopy as isize,
-    /// Copy memory once, resume the task on the target, then fetch the remaining pages. If the source fails
-    /// before they are all fetched, the task loses its memory and is restarted
+    /// Copy memory once, resume the task on the target, then fetch the remaining pages. If the
+    /// source fails before they are all fetched, the task loses its memory and is restarted
     Postcopy = wire::MigrationMode::Postcopy as isize,
 }
 
@@ -170,9 +173,11 @@ enum Mode {
 enum OnTimeout {
     /// Cancel the migration, leaving the task on its current node
     Cancel = wire::OnTimeout::Cancel as isize,
-    /// Freeze the task for as long as it takes to copy the remaining data, even beyond the downtime budget
+    /// Freeze the task for as long as it takes to copy the remaining data, even beyond the downtime
+    /// budget
     Force = wire::OnTimeout::Force as isize,
-    /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see --mode)
+    /// Switch to post-copy: resume the task on the target and fetch the remaining pages (see
+    /// --mode)
     Postcopy = wire::OnTimeout::Postcopy as isize,
 }
 
@@ -195,13 +200,14 @@ impl MigrationParamsArgs {
     }
 }
 
-/// Replaces the API field names in a migration's validation error with the corresponding flags, such as
-/// `--mode` for `policy.mode`.
+/// Replaces the API field names in a migration's validation error with the corresponding flags,
+/// such as `--mode` for `policy.mode`.
 fn with_flag_names(error: CallError) -> CallError {
     let CallError::Refused(status) = &error else { return error };
     let named = violations(status).into_iter();
-    let violations: Vec<_> =
-        named.map(|v| Violation { field: flag_for_field(&v.field).to_owned(), problem: v.problem }).collect();
+    let violations: Vec<_> = named
+        .map(|v| Violation { field: flag_for_field(&v.field).to_owned(), problem: v.problem })
+        .collect();
     if violations.is_empty() { error } else { Status::from(ValidationError { violations }).into() }
 }
 
@@ -269,7 +275,11 @@ async fn follow_or_show(
     if !quiet {
         for migration in &migrations {
             let started = if args.wait.is_enabled() { "" } else { " started" };
-            out.line(format_args!("migration/{}{started}: {}", migration.name(), format_route(migration)))?;
+            out.line(format_args!(
+                "migration/{}{started}: {}",
+                migration.name(),
+                format_route(migration)
+            ))?;
         }
     }
     if follows { follow(args, &migrations, client, out).await } else { Ok(ExitCode::SUCCESS) }
@@ -287,7 +297,9 @@ async fn follow(
     };
     let code = follow::exit_code(&ended);
     match args.output {
-        Format::Table | Format::Wide => follow::print_summaries(client, &ended, args.output, out).await?,
+        Format::Table | Format::Wide => {
+            follow::print_summaries(client, &ended, args.output, out).await?
+        }
         Format::Data(_) | Format::Name => drop(show(args, ended, out)?),
     }
     Ok(code)
@@ -299,9 +311,14 @@ fn show(args: &Args, migrations: Vec<Migration>, out: &mut Printer) -> anyhow::R
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the names of the tasks to migrate. A label selector matches only running tasks that aren't already
-/// on the target node.
-async fn tasks(args: &Args, target: &str, client: &Client, namespace: &str) -> anyhow::Result<Vec<String>> {
+/// Returns the names of the tasks to migrate. A label selector matches only running tasks that
+/// aren't already on the target node.
+async fn tasks(
+    args: &Args,
+    target: &str,
+    client: &Client,
+    namespace: &str,
+) -> anyhow::Result<Vec<String>> {
     let Some(selector) = &args.selector else {
         return Ok(bare_names(ObjectKind::Task, &args.tasks)?);
     };
@@ -311,12 +328,17 @@ async fn tasks(args: &Args, target: &str, client: &Client, namespace: &str) -> a
     if running.is_empty() {
         bail_usage!("no running tasks match the selector {selector}");
     }
-    Ok(running.into_iter().filter(|task| task.node != target).map(|task| task.name().into()).collect())
+    Ok(running
+        .into_iter()
+        .filter(|task| task.node != target)
+        .map(|task| task.name().into())
+        .collect())
 }
 
 /// Formats a migration's task and nodes: `redis-0 from node-1 to node-2`.
 fn format_route(migration: &Migration) -> String {
-    let group = if migration.group.is_empty() { String::new() } else { format!(" in {}", migration.group) };
+    let group =
+        if migration.group.is_empty() { String::new() } else { format!(" in {}", migration.group) };
     format!("{} from {} to {}{group}", migration.task, migration.source, migration.target)
 }
 
@@ -331,7 +353,9 @@ pub(crate) async fn cancel(
         request_id: request_id(),
         ..Default::default()
     };
-    let cancel = async |channel| MigrationServiceClient::new(channel).cancel_migration(request.clone()).await;
+    let cancel = async |channel| {
+        MigrationServiceClient::new(channel).cancel_migration(request.clone()).await
+    };
     let migration = client.call(cancel).await?;
     out.line(format_args!(
         "migration/{} canceled; {} stays on {}",
@@ -340,7 +364,10 @@ pub(crate) async fn cancel(
         migration.source
     ))?;
     if !migration.group.is_empty() {
-        out.note(format_args!("the other migrations in group {} were also canceled", migration.group));
+        out.note(format_args!(
+            "the other migrations in group {} were also canceled",
+            migration.group
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }

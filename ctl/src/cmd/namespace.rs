@@ -1,5 +1,15 @@
 //! `namespace`: creates namespaces and sets their quotas.
 
+use std::process::ExitCode;
+use std::str::FromStr;
+
+use anyhow::ensure;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
+use dray_model::{CpuMillis, MemoryBytes};
+use dray_proto::v1::namespace_service_client::NamespaceServiceClient;
+use dray_proto::v1::{Namespace, PutNamespaceRequest};
+
 use super::get;
 use crate::connection::parse_namespace;
 use crate::deletion;
@@ -8,14 +18,6 @@ use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, Scope};
 use crate::wait::WaitFlags;
-use anyhow::ensure;
-use dray_api::Object as _;
-use dray_client::{Client, request_id};
-use dray_model::{CpuMillis, MemoryBytes};
-use dray_proto::v1::namespace_service_client::NamespaceServiceClient;
-use dray_proto::v1::{Namespace, PutNamespaceRequest};
-use std::process::ExitCode;
-use std::str::FromStr;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -90,13 +92,18 @@ struct PutArgs {
 }
 
 /// Runs a `clusterctl namespace` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let kind = ObjectKind::Namespace;
     match &args.command {
         Command::Create(args @ PutArgs { name, .. }) => {
             ensure!(
                 client.find::<Namespace>(name).await?.is_none(),
-                "namespace/{name} already exists; change its quota with `clusterctl namespace set {name}`"
+                "namespace/{name} already exists; change its quota with `clusterctl namespace set \
+                 {name}`"
             );
             put(args, Namespace::named(name), "created", client, out).await?;
         }
@@ -104,11 +111,14 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             bail_usage!("nothing to set; specify --cpu, --memory or --disk");
         }
         // The etag of the fetched namespace guards against a concurrent change.
-        Command::Set(args) => put(args, client.get(&args.name).await?, "configured", client, out).await?,
+        Command::Set(args) => {
+            put(args, client.get(&args.name).await?, "configured", client, out).await?
+        }
         Command::List { output } => get::print_all(client, kind, Scope::All, *output, out).await?,
         Command::Delete { names, wait } => {
             let target = ObjectSelection { kind, names: names.clone() };
-            return deletion::delete_and_wait(client, &target, Default::default(), *wait, out).await;
+            return deletion::delete_and_wait(client, &target, Default::default(), *wait, out)
+                .await;
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -123,9 +133,11 @@ async fn put(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let quota = namespace.spec.get_or_insert_default().quota.get_or_insert_default();
-    for (limit, flag) in
-        [(&mut quota.cpu, &args.cpu), (&mut quota.memory, &args.memory), (&mut quota.disk, &args.disk)]
-    {
+    for (limit, flag) in [
+        (&mut quota.cpu, &args.cpu),
+        (&mut quota.memory, &args.memory),
+        (&mut quota.disk, &args.disk),
+    ] {
         if let Some(value) = flag {
             limit.clone_from(value);
         }
@@ -136,7 +148,9 @@ async fn put(
         validate_only: args.dry_run,
     };
     client
-        .call(async |channel| NamespaceServiceClient::new(channel).put_namespace(request.clone()).await)
+        .call(async |channel| {
+            NamespaceServiceClient::new(channel).put_namespace(request.clone()).await
+        })
         .await?;
     Ok(out.line(format_args!("namespace/{} {done}{}", args.name, dry_suffix(args.dry_run)))?)
 }

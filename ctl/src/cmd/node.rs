@@ -1,7 +1,15 @@
-//! `node`: adds and removes machines, declares one off, approves what a node claims, and revokes its key.
+//! `node`: adds and removes machines, declares one off, approves what a node claims, and revokes
+//! its key.
 
 pub(super) mod add;
 mod remove;
+
+use std::process::ExitCode;
+
+use dray_client::{CallError, Client, request_id};
+use dray_proto::v1::node_service_client::NodeServiceClient;
+use dray_proto::v1::trust_service_client::TrustServiceClient;
+use dray_proto::v1::{ApproveNodeRequest, MarkNodeOffRequest, RevokeNodeRequest};
 
 use super::EXIT_INTERRUPTED;
 use crate::connection::Connection;
@@ -9,11 +17,6 @@ use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::wait::unless_interrupted;
-use dray_client::{CallError, Client, request_id};
-use dray_proto::v1::node_service_client::NodeServiceClient;
-use dray_proto::v1::trust_service_client::TrustServiceClient;
-use dray_proto::v1::{ApproveNodeRequest, MarkNodeOffRequest, RevokeNodeRequest};
-use std::process::ExitCode;
 
 const APPROVE_HELP: &str = "\
 Examples:
@@ -81,9 +84,15 @@ enum Command {
     },
 }
 
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
-        Command::Add(args) => return resumable(async |out| add::run(args, connection, out).await, out).await,
+        Command::Add(args) => {
+            return resumable(async |out| add::run(args, connection, out).await, out).await;
+        }
         Command::Remove(args) => {
             return resumable(async |out| remove::run(args, connection, out).await, out).await;
         }
@@ -142,7 +151,8 @@ async fn approve(client: &Client, request: ApproveNodeRequest) -> anyhow::Result
 }
 
 async fn mark_off(client: &Client, name: &str) -> Result<(), CallError> {
-    let request = MarkNodeOffRequest { name: name.into(), request_id: request_id(), ..Default::default() };
+    let request =
+        MarkNodeOffRequest { name: name.into(), request_id: request_id(), ..Default::default() };
     client
         .call(async |channel| NodeServiceClient::new(channel).mark_node_off(request.clone()).await)
         .await
@@ -150,7 +160,8 @@ async fn mark_off(client: &Client, name: &str) -> Result<(), CallError> {
 }
 
 async fn revoke(client: &Client, name: &str) -> Result<(), CallError> {
-    let request = RevokeNodeRequest { name: name.into(), request_id: request_id(), validate_only: false };
+    let request =
+        RevokeNodeRequest { name: name.into(), request_id: request_id(), validate_only: false };
     client
         .call(async |channel| TrustServiceClient::new(channel).revoke_node(request.clone()).await)
         .await

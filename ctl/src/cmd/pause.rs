@@ -1,16 +1,18 @@
 //! `pause` and `unpause`: freeze and thaw all processes of tasks.
 
-use super::style;
-use super::wait::wait_for_tasks;
-use crate::object::{Object, ObjectKind, bare_name};
-use crate::output::{Format, Printer};
-use crate::wait::with_timeout;
+use std::process::ExitCode;
+
 use anyhow::{Context, ensure};
 use dray_api::Object as _;
 use dray_client::{Client, request_id};
 use dray_proto::v1::task_service_client::TaskServiceClient;
 use dray_proto::v1::{PauseTaskRequest, Task};
-use std::process::ExitCode;
+
+use super::style;
+use super::wait::wait_for_tasks;
+use crate::object::{Object, ObjectKind, bare_name};
+use crate::output::{Format, Printer};
+use crate::wait::with_timeout;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,7 +46,11 @@ pub(crate) async fn run(
     for name in &args.tasks {
         let task = set_paused(client, &bare_name(ObjectKind::Task, name)?, paused, out).await?;
         if args.output.is_human_readable() {
-            out.line(format_args!("task/{} {}", task.name(), if paused { "paused" } else { "unpaused" }))?;
+            out.line(format_args!(
+                "task/{} {}",
+                task.name(),
+                if paused { "paused" } else { "unpaused" }
+            ))?;
         }
         tasks.push(Object::Task(task));
     }

@@ -1,19 +1,21 @@
 //! `port-forward`: forwards local ports to a task or workload.
 
-use crate::error::bail_usage;
-use crate::object::{self, ObjectKind, ObjectSelection};
-use crate::output::Printer;
-use crate::stream::forward::Tunnel;
-use anyhow::Context as _;
-use dray_client::Client;
-use dray_model::namespace;
 use std::net::IpAddr;
 use std::process::ExitCode;
 use std::rc::Rc;
 use std::str::FromStr;
+
+use anyhow::Context as _;
+use dray_client::Client;
+use dray_model::namespace;
 use tokio::net::TcpListener;
 use tokio::task::{LocalSet, spawn_local};
 use tonic::Code;
+
+use crate::error::bail_usage;
+use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::output::Printer;
+use crate::stream::forward::Tunnel;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,9 +56,9 @@ impl FromStr for PortMapping {
     type Err = String;
     fn from_str(text: &str) -> Result<PortMapping, String> {
         let port = |text: &str| match text.parse() {
-            Ok(0) | Err(_) => {
-                Err(format!("invalid port {text:?}: expected PORT or LOCAL:PORT, each from 1 to 65535"))
-            }
+            Ok(0) | Err(_) => Err(format!(
+                "invalid port {text:?}: expected PORT or LOCAL:PORT, each from 1 to 65535"
+            )),
             Ok(port) => Ok(port),
         };
         let (local, remote) = text.split_once(':').unwrap_or((text, text));
@@ -64,8 +66,8 @@ impl FromStr for PortMapping {
     }
 }
 
-/// Strips the optional `task/` or `workload/` prefix from the argument of `port-forward`, returning the task
-/// or workload name. That is a full name already.
+/// Strips the optional `task/` or `workload/` prefix from the argument of `port-forward`, returning
+/// the task or workload name. That is a full name already.
 fn target_name(target: &str) -> anyhow::Result<String> {
     let ObjectSelection { kind, names } = ObjectSelection::parse_with_default_kind(
         ObjectKind::Workload,
@@ -79,7 +81,11 @@ fn target_name(target: &str) -> anyhow::Result<String> {
 }
 
 /// Runs `clusterctl port-forward` until Ctrl-C.
-pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let to = target_name(&args.target)?;
     let client = Rc::new(client);
     check_target_exists(&client, &to).await?;
@@ -89,13 +95,17 @@ pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyho
         let in_use = || {
             let PortMapping { local, remote } = pair;
             format!(
-                "failed to listen on port {local} of {}; try another local port, such as {}:{remote}",
+                "failed to listen on port {local} of {}; try another local port, such as \
+                 {}:{remote}",
                 args.address,
                 local ^ 1
             )
         };
         let listener = listener.with_context(in_use)?;
-        out.line(format!("Forwarding from {}:{} -> {to}:{}", args.address, pair.local, pair.remote))?;
+        out.line(format!(
+            "Forwarding from {}:{} -> {to}:{}",
+            args.address, pair.local, pair.remote
+        ))?;
         connections.spawn_local(serve(listener, client.clone(), to.clone(), pair.remote));
     }
     // Exiting the process closes all connections.
@@ -103,8 +113,8 @@ pub(crate) async fn run(args: &Args, client: Client, out: &mut Printer) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
-/// Checks that the task or workload to forward to exists, so that a typo fails at startup rather than on the
-/// first connection.
+/// Checks that the task or workload to forward to exists, so that a typo fails at startup rather
+/// than on the first connection.
 async fn check_target_exists(client: &Client, to: &str) -> anyhow::Result<()> {
     for kind in [ObjectKind::Workload, ObjectKind::Task] {
         match object::get(client, kind, to).await {

@@ -1,18 +1,21 @@
-//! `proxy`: a SOCKS5 server (RFC 1928) through which local applications reach tasks and workloads by name.
+//! `proxy`: a SOCKS5 server (RFC 1928) through which local applications reach tasks and workloads
+//! by name.
 
-use crate::output::Printer;
-use crate::stream::forward::Tunnel;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::process::ExitCode;
+use std::rc::Rc;
+
 use anyhow::{Context as _, bail};
 use dray_client::Client;
 use dray_model::namespace::qualify;
 use fast_socks5::server::Socks5ServerProtocol;
 use fast_socks5::util::target_addr::TargetAddr;
 use fast_socks5::{ReplyError, Socks5Command};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::process::ExitCode;
-use std::rc::Rc;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{LocalSet, spawn_local};
+
+use crate::output::Printer;
+use crate::stream::forward::Tunnel;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -65,7 +68,8 @@ pub(crate) async fn run(
 }
 
 async fn serve(client: &Client, namespace: &str, stream: TcpStream) -> anyhow::Result<()> {
-    let (proto, command, target) = Socks5ServerProtocol::accept_no_auth(stream).await?.read_command().await?;
+    let (proto, command, target) =
+        Socks5ServerProtocol::accept_no_auth(stream).await?.read_command().await?;
     if command != Socks5Command::TCPConnect {
         proto.reply_error(&ReplyError::CommandNotSupported).await?;
         bail!("unsupported SOCKS command: only TCP CONNECT is supported");

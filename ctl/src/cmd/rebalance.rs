@@ -1,18 +1,20 @@
-//! `clusterctl rebalance`: prints and starts the live migrations that the scheduler recommends to relieve
-//! overloaded nodes, and lists the tasks that would benefit but can't be migrated.
+//! `clusterctl rebalance`: prints and starts the live migrations that the scheduler recommends to
+//! relieve overloaded nodes, and lists the tasks that would benefit but can't be migrated.
 
-use super::EXIT_INTERRUPTED;
-use super::migrate::follow;
-use crate::output::text::count;
-use crate::output::{Format, Printer, table};
-use crate::wait::WaitFlags;
+use std::process::ExitCode;
+
 use dray_api::Object as _;
 use dray_api::json::Json;
 use dray_client::{Client, request_id};
 use dray_proto::time::WireTime;
 use dray_proto::v1::balancer_service_client::BalancerServiceClient;
 use dray_proto::v1::{LoadShares, Migration, RebalanceRequest, RebalanceResponse};
-use std::process::ExitCode;
+
+use super::EXIT_INTERRUPTED;
+use super::migrate::follow;
+use crate::output::text::count;
+use crate::output::{Format, Printer, table};
+use crate::wait::WaitFlags;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -55,13 +57,18 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl rebalance`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let request = RebalanceRequest {
         max_migrations: Some(args.max_migrations),
         request_id: request_id(),
         validate_only: args.dry_run,
     };
-    let rebalance = async |channel| BalancerServiceClient::new(channel).rebalance(request.clone()).await;
+    let rebalance =
+        async |channel| BalancerServiceClient::new(channel).rebalance(request.clone()).await;
     let mut plan = client.call(rebalance).await?;
     if args.output.is_human_readable() {
         show(out, args, &plan)?;
@@ -84,7 +91,9 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     match args.output {
         Format::Table | Format::Wide => {}
         Format::Data(encoding) => out.data(encoding, &encoding.adapt(Json::of(&plan)))?,
-        Format::Name => started.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name())))?,
+        Format::Name => {
+            started.iter().try_for_each(|m| out.line(format_args!("migration/{}", m.name())))?
+        }
     }
     Ok(code)
 }
@@ -117,14 +126,17 @@ fn show(out: &mut Printer, args: &Args, plan: &RebalanceResponse) -> anyhow::Res
     });
     out.table(&["NODE", "CPU", "CPU AFTER", "MEMORY", "MEMORY AFTER"], loads)?;
     match (plan.migrations.len(), plan.blocked.len()) {
-        (0, 0) => out.line("\nno migrations planned: no task would benefit enough to justify the cost")?,
+        (0, 0) => {
+            out.line("\nno migrations planned: no task would benefit enough to justify the cost")?
+        }
         (0, blocked) => out.line(format_args!(
             "\nno migrations planned: {} would benefit but cannot be migrated (listed above)",
             count(blocked, "task")
         ))?,
         (planned, _) if planned == args.max_migrations as usize => {
             out.note(format_args!(
-                "reached the limit of --max-migrations {planned}; more tasks may benefit from migration"
+                "reached the limit of --max-migrations {planned}; more tasks may benefit from \
+                 migration"
             ));
         }
         _ => {}

@@ -1,11 +1,12 @@
-//! `clusterctl registry`: manages the cluster's credentials, connection settings and image signature policy
-//! for container registries.
+//! `clusterctl registry`: manages the cluster's credentials, connection settings and image
+//! signature policy for container registries.
 
 mod docker;
 
-use crate::error::bail_usage;
-use crate::output::{Format, Printer};
-use crate::render::view;
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
 use anyhow::Context;
 use clap::Subcommand;
 use dray_api::Object as _;
@@ -14,9 +15,10 @@ use dray_client::{Client, RetryPolicy, Selection};
 use dray_model::image::{DOCKER_HUB, registry_name};
 use dray_proto::v1::registry_service_client::RegistryServiceClient;
 use dray_proto::v1::{LoginRegistryRequest, LogoutRegistryRequest, Registry, RegistrySettings};
-use std::io::IsTerminal;
-use std::path::PathBuf;
-use std::process::ExitCode;
+
+use crate::error::bail_usage;
+use crate::output::{Format, Printer};
+use crate::render::view;
 
 const LOGIN_EXAMPLES: &str = "\
 Examples:
@@ -84,8 +86,8 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct LoginArgs {
-    /// Registry host, or `default` to set the fallback proxy, CA certificates and signing keys for all
-    /// registries
+    /// Registry host, or `default` to set the fallback proxy, CA certificates and signing keys for
+    /// all registries
     #[arg(value_name = "HOST[:PORT]", default_value = DOCKER_HUB)]
     host: String,
     /// Username
@@ -118,20 +120,30 @@ struct LoginArgs {
 }
 
 /// Runs a `clusterctl registry` subcommand.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match &args.command {
         Command::Login(args) => login(args, client, out).await?,
         Command::List { output } => list(client, *output, out).await?,
         Command::Logout { host, all } => {
-            let request =
-                LogoutRegistryRequest { name: registry_name(host), all: *all, validate_only: false };
+            let request = LogoutRegistryRequest {
+                name: registry_name(host),
+                all: *all,
+                validate_only: false,
+            };
             let response = client
                 .call(async |channel| {
                     RegistryServiceClient::new(channel).logout_registry(request.clone()).await
                 })
                 .await?;
-            let rest =
-                if response.kept { "; other settings were kept (use --all to remove them)" } else { "" };
+            let rest = if response.kept {
+                "; other settings were kept (use --all to remove them)"
+            } else {
+                ""
+            };
             out.line(format_args!("registry/{} logged out{rest}", request.name))?;
         }
     }
@@ -159,16 +171,21 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
     if settings == (RegistrySettings { host: host.clone(), ..Default::default() }) {
         bail_usage!("no settings specified; use --username or another flag");
     }
-    let request =
-        LoginRegistryRequest { settings: Some(settings), replace: args.replace, validate_only: false };
-    let send = async |channel| RegistryServiceClient::new(channel).login_registry(request.clone()).await;
+    let request = LoginRegistryRequest {
+        settings: Some(settings),
+        replace: args.replace,
+        validate_only: false,
+    };
+    let send =
+        async |channel| RegistryServiceClient::new(channel).login_registry(request.clone()).await;
     let response = client
         .call_with(RetryPolicy::FailFast, None, send)
         .await
         .with_context(|| format!("failed to log in to {host}"))?;
     if response.auth_not_required {
         out.warning(format_args!(
-            "{host} did not request authentication, so the password was not verified; to remove it, run `clusterctl registry logout {host}`"
+            "{host} did not request authentication, so the password was not verified; to remove \
+             it, run `clusterctl registry logout {host}`"
         ));
     }
     Ok(out.line(format_args!("registry/{host} {done}"))?)
@@ -176,8 +193,8 @@ async fn login(args: &LoginArgs, client: &Client, out: &mut Printer) -> anyhow::
 
 fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
     if args.password_stdin {
-        let text =
-            std::io::read_to_string(std::io::stdin()).context("failed to read the password from stdin")?;
+        let text = std::io::read_to_string(std::io::stdin())
+            .context("failed to read the password from stdin")?;
         return Ok(text.trim_end_matches(['\r', '\n']).to_owned());
     }
     if !std::io::stdin().is_terminal() {
@@ -192,8 +209,8 @@ fn password(args: &LoginArgs, out: &mut Printer) -> anyhow::Result<String> {
 /// Reads and concatenates PEM files of certificates or public keys. Rejects private keys.
 fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
     let read = |file: &PathBuf| {
-        let text =
-            std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
+        let text = std::fs::read_to_string(file)
+            .with_context(|| format!("failed to read {}", file.display()))?;
         anyhow::ensure!(text.contains("-----BEGIN "), "{} is not a PEM file", file.display());
         anyhow::ensure!(
             !text.contains("PRIVATE KEY"),
@@ -208,10 +225,12 @@ fn read_pem(files: &[PathBuf]) -> anyhow::Result<String> {
 async fn list(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
     let all = client.list::<Registry>(&Selection::default()).await?;
     match format {
-        Format::Data(encoding) => out.data(encoding, &all.iter().map(Json::of).collect::<view::List>())?,
-        Format::Name => {
-            all.iter().try_for_each(|registry| out.line(format_args!("registry/{}", registry.name())))?
+        Format::Data(encoding) => {
+            out.data(encoding, &all.iter().map(Json::of).collect::<view::List>())?
         }
+        Format::Name => all
+            .iter()
+            .try_for_each(|registry| out.line(format_args!("registry/{}", registry.name())))?,
         Format::Table | Format::Wide if all.is_empty() => out.note("No registries configured."),
         Format::Table | Format::Wide => {
             let heading = ["HOST", "USER", "PROTOCOL", "AUTHORITIES", "KEYS", "MIRRORS", "PROXY"];

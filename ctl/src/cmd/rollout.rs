@@ -1,10 +1,7 @@
 //! `rollout`: watches, pauses, resumes and rolls back the rolling update of a workload.
 
-use super::restart;
-use crate::object::{ObjectKind, bare_name, is_job, runs, workload_status};
-use crate::output::Printer;
-use crate::output::text::{age, dry_suffix};
-use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
+use std::process::ExitCode;
+
 use clap::Subcommand;
 use dray_api::Object;
 use dray_api::wait::describe;
@@ -15,7 +12,12 @@ use dray_proto::v1::workload_service_client::WorkloadServiceClient;
 use dray_proto::v1::{
     PauseRolloutRequest, Revision, RevisionOrigin, UndoWorkloadRequest, Workload, WorkloadStatus,
 };
-use std::process::ExitCode;
+
+use super::restart;
+use crate::object::{ObjectKind, bare_name, is_job, runs, workload_status};
+use crate::output::Printer;
+use crate::output::text::{age, dry_suffix};
+use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
 
 const STATUS_EXAMPLES: &str = "\
 Examples:
@@ -95,7 +97,8 @@ enum Command {
 struct UndoArgs {
     /// Workload name
     workload: String,
-    /// Revision to roll back to (default: the latest one that differs from the current one and did not fail)
+    /// Revision to roll back to (default: the latest one that differs from the current one and did
+    /// not fail)
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     to: Option<u64>,
     #[command(flatten)]
@@ -138,7 +141,8 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
         request_id: request_id(),
         validate_only: args.dry_run,
     };
-    let undo = async |channel| WorkloadServiceClient::new(channel).undo_workload(request.clone()).await;
+    let undo =
+        async |channel| WorkloadServiceClient::new(channel).undo_workload(request.clone()).await;
     let undone: Workload = client.call(undo).await?;
     let status = workload_status(&undone);
     let like = status.revisions.last().map_or(0, |revision| revision.copy_of);
@@ -154,7 +158,12 @@ async fn undo(args: &UndoArgs, client: &Client, out: &mut Printer) -> anyhow::Re
     Ok(())
 }
 
-async fn set_paused(arg: &str, paused: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+async fn set_paused(
+    arg: &str,
+    paused: bool,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let name = bare_name(ObjectKind::Workload, arg)?;
     let request = PauseRolloutRequest {
         name: name.clone(),
@@ -163,7 +172,9 @@ async fn set_paused(arg: &str, paused: bool, client: &Client, out: &mut Printer)
         ..Default::default()
     };
     client
-        .call(async |channel| WorkloadServiceClient::new(channel).pause_rollout(request.clone()).await)
+        .call(async |channel| {
+            WorkloadServiceClient::new(channel).pause_rollout(request.clone()).await
+        })
         .await?;
     out.line(format_args!("workload/{name} {}", if paused { "paused" } else { "resumed" }))?;
     Ok(())
@@ -192,7 +203,9 @@ fn history(workload: &Workload, out: &mut Printer) -> anyhow::Result<()> {
     let rows = status.revisions.iter().map(row);
     out.table(&["REVISION", "AGE", "IMAGE", "CHANGE CAUSE", "STATUS"], rows)?;
     for known in &status.revisions {
-        if let Some(failure) = known.failure.as_ref().filter(|failure| !failure.last_logs.is_empty()) {
+        if let Some(failure) =
+            known.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
+        {
             out.line(format_args!("\nrevision {}: {}", known.number, describe(failure)))?;
         }
     }
@@ -210,7 +223,8 @@ fn origin(revision: &Revision) -> String {
     }
 }
 
-/// Describes the rollout status of a workload revision, such as `current`, `replaced` or `in progress`.
+/// Describes the rollout status of a workload revision, such as `current`, `replaced` or
+/// `in progress`.
 fn revision_status(status: &WorkloadStatus, revision: &Revision) -> String {
     if let Some(failure) = &revision.failure {
         return format!("failed: {}: {}", failure.task, failure.reason);

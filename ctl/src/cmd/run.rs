@@ -1,18 +1,16 @@
 //! `run`: runs a single task from an image, attached to the terminal like `docker run`.
 //!
-//! The task is a job, and its output continues across migrations. With `-i` or `-t`, the container only
-//! sleeps and the command runs through `exec`, so that no output is missed and stdin can be closed. If `-d`
-//! is also set, the container's main process gets stdin and the TTY instead, for use with `attach`.
+//! The task is a job, and its output continues across migrations. With `-i` or `-t`, the container
+//! only sleeps and the command runs through `exec`, so that no output is missed and stdin can be
+//! closed. If `-d` is also set, the container's main process gets stdin and the TTY instead, for
+//! use with `attach`.
 
 mod docker;
 
-use super::{EXIT_INTERRUPTED, apply, exec, logs};
-use crate::deletion;
-use crate::error::bail_usage;
-use crate::object::{ObjectKind, ObjectSelection, status_message};
-use crate::output::Printer;
-use crate::output::progress::Spinner;
-use crate::wait::{unless_interrupted, with_timeout};
+use std::convert::Infallible;
+use std::process::ExitCode;
+use std::time::Duration;
+
 use anyhow::Context;
 use dray_api::Object;
 use dray_api::manifest::Definition;
@@ -26,15 +24,20 @@ use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::{
     self as wire, ApplyRequest, PullPolicy, RestartMode, Task, TaskPhase, Workload, WorkloadType,
 };
-use std::convert::Infallible;
-use std::process::ExitCode;
-use std::time::Duration;
+
+use super::{EXIT_INTERRUPTED, apply, exec, logs};
+use crate::deletion;
+use crate::error::bail_usage;
+use crate::object::{ObjectKind, ObjectSelection, status_message};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::wait::{unless_interrupted, with_timeout};
 
 /// How long a finished job created by `clusterctl run` is kept before it is deleted automatically.
 const FINISHED_JOB_TTL: Duration = Duration::from_secs(24 * 3600);
 
-/// The container's main command for `clusterctl run -i` or `-t`. It only keeps the container alive, while the
-/// user's command runs through `exec`.
+/// The container's main command for `clusterctl run -i` or `-t`. It only keeps the container alive,
+/// while the user's command runs through `exec`.
 const IDLE_COMMAND: [&str; 2] = ["sleep", "infinity"];
 
 /// Exit code when the container can't be started, as in `docker run`.
@@ -85,7 +88,8 @@ pub(crate) struct Args {
     /// CPU limit, such as 500m or 2
     #[arg(long, value_name = "NUMBER")]
     cpus: Option<CpuMillis>,
-    /// Bind mount a node directory into the container. The node's configuration must allow the directory
+    /// Bind mount a node directory into the container. The node's configuration must allow the
+    /// directory
     #[arg(short, long, value_name = "PATH:PATH[:ro]", value_parser = host_path)]
     volume: Vec<wire::HostPath>,
     /// Working directory inside the container
@@ -115,8 +119,8 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    /// Whether this is an attached `run -i` or `-t`, in which the container only sleeps and the user's
-    /// command runs through `exec`.
+    /// Whether this is an attached `run -i` or `-t`, in which the container only sleeps and the
+    /// user's command runs through `exec`.
     fn is_interactive(&self) -> bool {
         (self.stdin || self.tty) && !self.detach
     }
@@ -142,7 +146,9 @@ pub(crate) async fn run(
     }
     if args.detach {
         let started = async |out: &mut Printer| wait_until_started(client, &name, out).await;
-        if let Err(why) = with_timeout(client, "waiting for the container to start", out, started).await? {
+        if let Err(why) =
+            with_timeout(client, "waiting for the container to start", out, started).await?
+        {
             out.warning(format_args!("failed to start the container of workload/{name}: {why}"));
             return Ok(ExitCode::from(EXIT_CANNOT_START));
         }
@@ -156,7 +162,8 @@ pub(crate) async fn run(
     Ok(ended?.unwrap_or(ExitCode::from(EXIT_INTERRUPTED)))
 }
 
-/// Pulls the image and creates the job. The inner error is the reason why the cluster refused the container.
+/// Pulls the image and creates the job. The inner error is the reason why the cluster refused the
+/// container.
 async fn create(
     args: &Args,
     name: &str,
@@ -166,7 +173,8 @@ async fn create(
     let job = Definition::Workload(Workload { spec: Some(spec(args)?), ..Workload::named(name) });
     let results = match apply::request::send(client, [job], ApplyRequest::default(), out).await {
         Err(error)
-            if error.downcast_ref().and_then(CallError::code) == Some(tonic::Code::InvalidArgument) =>
+            if error.downcast_ref().and_then(CallError::code)
+                == Some(tonic::Code::InvalidArgument) =>
         {
             return Ok(Err(error.to_string().replace("documents[0].", "")));
         }
@@ -181,7 +189,12 @@ async fn create(
 }
 
 /// Streams the container's output until it exits, and returns its exit code.
-async fn attach(args: &Args, name: &str, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+async fn attach(
+    args: &Args,
+    name: &str,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let task = TaskId { workload: name.parse()?, slot: 0 }.to_string();
     if let Err(why) = wait_until_started(client, name, out).await? {
         out.warning(format_args!("failed to start the container: {why}"));
@@ -222,7 +235,8 @@ async fn watch_exit(client: &Client, id: &str, last_exit: &mut Option<wire::Exit
     std::future::pending().await
 }
 
-/// Waits until the container is running or has exited. The inner error is the reason it failed to start.
+/// Waits until the container is running or has exited. The inner error is the reason it failed to
+/// start.
 async fn wait_until_started(
     client: &Client,
     name: &str,
@@ -246,7 +260,9 @@ async fn remove(client: &Client, name: &str, out: &mut Printer) {
     let how = deletion::DeleteOptions { ignore_not_found: true, ..Default::default() };
     if let Err(error) = deletion::delete_quietly(client, &target, how).await {
         out.warning(format_args!(
-            "failed to delete workload/{name}, which may still be running (run `clusterctl delete {}`): {error:#}", explicit(&name)
+            "failed to delete workload/{name}, which may still be running (run `clusterctl delete \
+             {}`): {error:#}",
+            explicit(&name)
         ));
     }
 }
@@ -306,7 +322,8 @@ fn pull_policy(text: &str) -> Result<PullPolicy, &'static str> {
 
 fn host_path(text: &str) -> Result<wire::HostPath, String> {
     let (path, rest) = text.split_once(':').ok_or("must be NODE_PATH:CONTAINER_PATH[:ro]")?;
-    let (mount_path, read_only) = rest.strip_suffix(":ro").map_or((rest, false), |path| (path, true));
+    let (mount_path, read_only) =
+        rest.strip_suffix(":ro").map_or((rest, false), |path| (path, true));
     Ok(wire::HostPath { path: path.into(), mount_path: mount_path.into(), read_only })
 }
 
@@ -337,7 +354,8 @@ mod tests {
 
     #[test]
     fn parses_docker_volume_syntax() {
-        let path = |read_only| wire::HostPath { path: "/a".into(), mount_path: "/b".into(), read_only };
+        let path =
+            |read_only| wire::HostPath { path: "/a".into(), mount_path: "/b".into(), read_only };
         assert_eq!(host_path("/a:/b"), Ok(path(false)));
         assert_eq!(host_path("/a:/b:ro"), Ok(path(true)));
         assert!(host_path("/a").is_err());

@@ -1,13 +1,15 @@
 //! `scale`: sets the number of replicas of a workload.
 
+use std::process::ExitCode;
+
+use dray_client::{Client, request_id};
+use dray_proto::v1::ScaleWorkloadRequest;
+use dray_proto::v1::workload_service_client::WorkloadServiceClient;
+
 use super::workloads;
 use crate::output::Printer;
 use crate::output::text::dry_suffix;
 use crate::wait::{WaitFlags, WaitGoal, wait_until_ready};
-use dray_client::{Client, request_id};
-use dray_proto::v1::ScaleWorkloadRequest;
-use dray_proto::v1::workload_service_client::WorkloadServiceClient;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -51,7 +53,9 @@ pub(crate) async fn run(
             request_id: request_id(),
             validate_only: args.dry_run,
         };
-        let scale = async |channel| WorkloadServiceClient::new(channel).scale_workload(request.clone()).await;
+        let scale = async |channel| {
+            WorkloadServiceClient::new(channel).scale_workload(request.clone()).await
+        };
         let scaled = client.call(scale).await?;
         wanted.extend(scaled.workload.as_ref().map(WaitGoal::replica_count));
         let dry = dry_suffix(args.dry_run);

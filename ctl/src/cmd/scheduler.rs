@@ -1,5 +1,15 @@
 //! `scheduler`: adds and removes schedulers while the cluster runs.
 
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use dray_client::{Client, request_id};
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::{AddSchedulerRequest, Cluster, RemoveSchedulerRequest, SchedulerStatus};
+
 use crate::cluster_status;
 use crate::connection::Connection;
 use crate::context::ClientConfig;
@@ -7,14 +17,6 @@ use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::output::text::dry_suffix;
 use crate::wait::with_timeout;
-use anyhow::Context as _;
-use clap::Subcommand;
-use dray_client::{Client, request_id};
-use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::{AddSchedulerRequest, Cluster, RemoveSchedulerRequest, SchedulerStatus};
-use std::net::SocketAddr;
-use std::process::ExitCode;
-use std::time::Duration;
 
 /// Interval between checks whether a new scheduler has caught up.
 const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,7 +69,11 @@ enum Command {
 }
 
 /// Runs a `clusterctl scheduler` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Add { address } => add(address.to_string(), args.dry_run, connection, out).await?,
         Command::Remove { id } => remove(id, args.dry_run, connection, out).await?,
@@ -83,7 +89,8 @@ async fn add(
 ) -> anyhow::Result<()> {
     let client = connection.client()?;
     let request = AddSchedulerRequest { address, validate_only: dry_run };
-    let add = async |channel| ClusterServiceClient::new(channel).add_scheduler(request.clone()).await;
+    let add =
+        async |channel| ClusterServiceClient::new(channel).add_scheduler(request.clone()).await;
     let id = client.call(add).await?.id;
     if dry_run {
         return Ok(out.line(format_args!("scheduler/{id} added{}", dry_suffix(true)))?);
@@ -92,10 +99,15 @@ async fn add(
 }
 
 /// Waits until a learner votes, and adds its address to the contexts.
-pub(super) async fn finish_adding(id: u64, connection: &Connection, out: &mut Printer) -> anyhow::Result<()> {
+pub(super) async fn finish_adding(
+    id: u64,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let client = connection.client()?;
     let promoted = async |out: &mut Printer| wait_for_promotion(&client, id, out).await;
-    let voters = with_timeout(&client, "waiting for the scheduler to catch up", out, promoted).await?;
+    let voters =
+        with_timeout(&client, "waiting for the scheduler to catch up", out, promoted).await?;
     out.line(format_args!("scheduler/{id} added; {}", fault_tolerance(voters)))?;
     update_contexts(&cluster_status::best_status(&client).await?.1, connection, out)
 }
@@ -119,7 +131,10 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
     let mut waiting = Spinner::new(out);
     loop {
         let status = cluster_status::best_status(client).await?.1;
-        anyhow::ensure!(!status.removed_schedulers.contains(&id), "scheduler/{id} was removed meanwhile");
+        anyhow::ensure!(
+            !status.removed_schedulers.contains(&id),
+            "scheduler/{id} was removed meanwhile"
+        );
         match status.schedulers.iter().find(|one| one.id == id) {
             Some(new) if !new.learner => {
                 return Ok(status.schedulers.iter().filter(|one| !one.learner).count());
@@ -132,18 +147,22 @@ async fn wait_for_promotion(client: &Client, id: u64, out: &mut Printer) -> anyh
                     format!("scheduler/{id}: catching up, at log entry {applied} of {all}"),
                 );
             }
-            Some(_) | None => {
-                waiting.set_message(out, format!("scheduler/{id}: unreachable; it doesn't vote yet"))
-            }
+            Some(_) | None => waiting
+                .set_message(out, format!("scheduler/{id}: unreachable; it doesn't vote yet")),
         }
         tokio::time::sleep(PROMOTION_POLL_INTERVAL).await;
     }
 }
 
 /// Removes a scheduler, and returns the number of remaining voters.
-pub(super) async fn request_removal(id: u64, validate_only: bool, client: &Client) -> anyhow::Result<usize> {
+pub(super) async fn request_removal(
+    id: u64,
+    validate_only: bool,
+    client: &Client,
+) -> anyhow::Result<usize> {
     let request = RemoveSchedulerRequest { id, request_id: request_id(), validate_only };
-    let remove = async |channel| ClusterServiceClient::new(channel).remove_scheduler(request.clone()).await;
+    let remove =
+        async |channel| ClusterServiceClient::new(channel).remove_scheduler(request.clone()).await;
     Ok(client.call(remove).await?.voters as usize)
 }
 
@@ -154,15 +173,25 @@ pub(super) async fn remove(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let client = connection.client()?;
-    let (leaving, staying): (Vec<_>, Vec<_>) =
-        cluster_status::best_status(&client).await?.1.schedulers.into_iter().partition(|one| one.id == id);
+    let (leaving, staying): (Vec<_>, Vec<_>) = cluster_status::best_status(&client)
+        .await?
+        .1
+        .schedulers
+        .into_iter()
+        .partition(|one| one.id == id);
     let voters = request_removal(id, dry_run, &client).await?;
-    out.line(format_args!("scheduler/{id} removed{}; {}", dry_suffix(dry_run), fault_tolerance(voters)))?;
+    out.line(format_args!(
+        "scheduler/{id} removed{}; {}",
+        dry_suffix(dry_run),
+        fault_tolerance(voters)
+    ))?;
     if dry_run {
         return Ok(());
     }
     edit_contexts(connection, out, |servers| {
-        if servers.extract_if(.., |server| leaving.iter().any(|one| one.address == *server)).count() > 0 {
+        if servers.extract_if(.., |server| leaving.iter().any(|one| one.address == *server)).count()
+            > 0
+        {
             add_addresses(servers, &staying);
         }
     })

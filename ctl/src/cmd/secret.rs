@@ -1,14 +1,10 @@
-//! `secret` and `config`: manage key-value data for containers. A value is printed only when requested by
-//! name and key.
+//! `secret` and `config`: manage key-value data for containers. A value is printed only when
+//! requested by name and key.
 
 mod values;
 
-use super::{ScopeFlag, get, style};
-use crate::deletion::{self, DeleteOptions};
-use crate::error::bail_usage;
-use crate::object::{self, Object, ObjectSelection};
-use crate::output::text::dry_suffix;
-use crate::output::{Format, Printer, enum_name};
+use std::process::ExitCode;
+
 use anyhow::Context as _;
 use dray_api::Object as _;
 use dray_client::{CallError, Client, request_id};
@@ -16,7 +12,13 @@ use dray_model::secret::{SecretEntries, SecretId, SecretKind, SecretRef};
 use dray_proto::v1::config_service_client::ConfigServiceClient;
 use dray_proto::v1::secret_service_client::SecretServiceClient;
 use dray_proto::v1::{self as wire, PutConfigResponse, PutMode, PutSecretResponse};
-use std::process::ExitCode;
+
+use super::{ScopeFlag, get, style};
+use crate::deletion::{self, DeleteOptions};
+use crate::error::bail_usage;
+use crate::object::{self, Object, ObjectSelection};
+use crate::output::text::dry_suffix;
+use crate::output::{Format, Printer, enum_name};
 
 const USAGE_HELP: &str = "\
 Containers consume the values as environment variables or files (see docs/secrets.md):
@@ -148,7 +150,11 @@ impl Stored {
     pub(super) fn report(&self, dry_run: bool, out: &mut Printer) -> std::io::Result<()> {
         let kind = self.object.kind().singular();
         let name = self.object.name();
-        out.line(format_args!("{kind}/{name} {}{}", enum_name::change(self.change), dry_suffix(dry_run)))?;
+        out.line(format_args!(
+            "{kind}/{name} {}{}",
+            enum_name::change(self.change),
+            dry_suffix(dry_run)
+        ))?;
         self.effects.iter().try_for_each(|effect| out.line(format_args!("  {effect}")))
     }
 }
@@ -171,10 +177,14 @@ pub(crate) async fn run(
                 .await
                 .map(|()| ExitCode::SUCCESS);
         }
-        Command::Show { reference } => return show(SecretRef::new(kind, reference), client, out).await,
+        Command::Show { reference } => {
+            return show(SecretRef::new(kind, reference), client, out).await;
+        }
         Command::Delete { names } => {
             let target = ObjectSelection { kind: listed, names: names.clone() };
-            return Ok(deletion::delete_objects(client, &target, DeleteOptions::default(), out).await?.1);
+            return Ok(deletion::delete_objects(client, &target, DeleteOptions::default(), out)
+                .await?
+                .1);
         }
     };
     let stored = put(client, kind, args, args.values.read()?, mode).await;
@@ -202,13 +212,15 @@ async fn put(
         SecretKind::Secret | SecretKind::Registry => {
             let secret = Some(wire::Secret { binary_data, ..wire::Secret::named(&args.name) });
             let request = wire::PutSecretRequest { secret, mode, request_id, validate_only };
-            let put = async |channel| SecretServiceClient::new(channel).put_secret(request.clone()).await;
+            let put =
+                async |channel| SecretServiceClient::new(channel).put_secret(request.clone()).await;
             client.call(put).await.map(Stored::from)
         }
         SecretKind::Config => {
             let config = Some(wire::Config { binary_data, ..wire::Config::named(&args.name) });
             let request = wire::PutConfigRequest { config, mode, request_id, validate_only };
-            let put = async |channel| ConfigServiceClient::new(channel).put_config(request.clone()).await;
+            let put =
+                async |channel| ConfigServiceClient::new(channel).put_config(request.clone()).await;
             client.call(put).await.map(Stored::from)
         }
     }
@@ -218,7 +230,8 @@ async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::
     let SecretId { kind, name } = source.id;
     let Some(key) = source.key.filter(|key| !key.is_empty()) else {
         bail_usage!(
-            "a key is required: {name}/KEY; run `clusterctl describe {kind} {name}` to list the keys"
+            "a key is required: {name}/KEY; run `clusterctl describe {kind} {name}` to list the \
+             keys"
         );
     };
     let reveal = async |channel| {
@@ -226,10 +239,14 @@ async fn show(source: SecretRef, client: &Client, out: &mut Printer) -> anyhow::
         let key = key.clone();
         match kind {
             SecretKind::Secret | SecretKind::Registry => {
-                SecretServiceClient::new(channel).reveal_secret(wire::RevealSecretRequest { name, key }).await
+                SecretServiceClient::new(channel)
+                    .reveal_secret(wire::RevealSecretRequest { name, key })
+                    .await
             }
             SecretKind::Config => {
-                ConfigServiceClient::new(channel).reveal_config(wire::RevealConfigRequest { name, key }).await
+                ConfigServiceClient::new(channel)
+                    .reveal_config(wire::RevealConfigRequest { name, key })
+                    .await
             }
         }
     };

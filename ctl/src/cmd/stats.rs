@@ -1,17 +1,19 @@
-//! `stats`: shows the resource usage of containers. Nodes report cumulative counters, so rates are computed
-//! from two samples.
+//! `stats`: shows the resource usage of containers. Nodes report cumulative counters, so rates are
+//! computed from two samples.
 
-use crate::output::text::bytes;
-use crate::output::{Printer, Scope};
-use crate::stream::container::{ReportFormat, containers};
-use dray_client::Client;
-use dray_proto::time::WireTime;
-use dray_proto::v1::{ContainerStats, StatsRequest};
-use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
+
+use dray_client::Client;
+use dray_proto::time::WireTime;
+use dray_proto::v1::{ContainerStats, StatsRequest};
+use serde::Serialize;
+
+use crate::output::text::bytes;
+use crate::output::{Printer, Scope};
+use crate::stream::container::{ReportFormat, containers};
 
 /// Interval at which `clusterctl stats` samples the containers' resource usage.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
@@ -125,10 +127,16 @@ fn show(
     if !args.no_stream && out.is_live() && std::io::stdout().is_terminal() {
         out.bytes(CLEAR_SCREEN)?;
     }
-    Ok(out.table(&[scope.column().as_slice(), &COLUMNS].concat(), views.iter().map(|view| view.row(scope)))?)
+    Ok(out.table(
+        &[scope.column().as_slice(), &COLUMNS].concat(),
+        views.iter().map(|view| view.row(scope)),
+    )?)
 }
 
-fn views<'a>(before: &'a [ContainerStats], now: &'a [ContainerStats]) -> Vec<ContainerStatsView<'a>> {
+fn views<'a>(
+    before: &'a [ContainerStats],
+    now: &'a [ContainerStats],
+) -> Vec<ContainerStatsView<'a>> {
     let key = |stats: &'a ContainerStats| (&stats.task, &stats.container, &stats.node);
     let before: BTreeMap<_, _> = before.iter().map(|stats| (key(stats), stats)).collect();
     now.iter().map(|now| ContainerStatsView::of(before.get(&key(now)).copied(), now)).collect()
@@ -161,13 +169,17 @@ impl<'a> ContainerStatsView<'a> {
             memory_pressure_percent: percent(|stats| {
                 stats.memory_pressure.is_some().then(|| stats.memory_pressure.us())
             }),
-            io_pressure_percent: percent(|stats| stats.io_pressure.is_some().then(|| stats.io_pressure.us())),
+            io_pressure_percent: percent(|stats| {
+                stats.io_pressure.is_some().then(|| stats.io_pressure.us())
+            }),
         }
     }
 
     fn row(&self, scope: Scope<'_>) -> Vec<String> {
-        let sizes = |pair: [Option<u64>; 2]| pair.map(|size| size.map_or("-".into(), bytes)).join("/");
-        let pressure = [self.cpu_pressure_percent, self.memory_pressure_percent, self.io_pressure_percent];
+        let sizes =
+            |pair: [Option<u64>; 2]| pair.map(|size| size.map_or("-".into(), bytes)).join("/");
+        let pressure =
+            [self.cpu_pressure_percent, self.memory_pressure_percent, self.io_pressure_percent];
         let cells = vec![
             self.container.into(),
             self.node.into(),
@@ -176,7 +188,9 @@ impl<'a> ContainerStatsView<'a> {
             sizes([self.received_bytes, self.sent_bytes]),
             sizes([self.read_bytes, self.written_bytes]),
             self.pids.to_string(),
-            pressure.map(|share| share.map_or("-".into(), |percent| format!("{percent:.0}%"))).join("/"),
+            pressure
+                .map(|share| share.map_or("-".into(), |percent| format!("{percent:.0}%")))
+                .join("/"),
         ];
         [scope.cells(self.task), cells].concat()
     }
@@ -184,8 +198,9 @@ impl<'a> ContainerStatsView<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::time::{from_ms, from_us};
+
+    use super::*;
 
     #[test]
     fn rate_needs_two_samples_of_same_instance() {

@@ -1,13 +1,15 @@
 //! `taint`: adds and removes node taints, which reserve a node for workloads that tolerate them.
 
-use crate::object::{ObjectKind, bare_name};
-use crate::output::Printer;
-use crate::output::text::dry_suffix;
+use std::process::ExitCode;
+
 use dray_api::Object as _;
 use dray_client::{Client, request_id};
 use dray_proto::v1::TaintNodeRequest;
 use dray_proto::v1::node_service_client::NodeServiceClient;
-use std::process::ExitCode;
+
+use crate::object::{ObjectKind, bare_name};
+use crate::output::Printer;
+use crate::output::text::dry_suffix;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -38,7 +40,11 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl taint`.
-pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let mut request = TaintNodeRequest {
         name: bare_name(ObjectKind::Node, &args.node)?,
         request_id: request_id(),

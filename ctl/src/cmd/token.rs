@@ -1,19 +1,23 @@
 //! `token`: creates, renews, lists and revokes users' bearer tokens.
 
-use crate::cluster_status;
-use crate::connection::{Connection, Token};
-use crate::context::{ClientConfig, ClusterContext};
-use crate::object::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
-use crate::output::{Format, Printer};
+use std::process::ExitCode;
+use std::time::Duration;
+
 use dray_api::json::Json;
 use dray_client::{Client, request_id};
 use dray_linux::clock::unix_ms;
 use dray_model::object::user::{RoleBinding, TOKEN_LIFETIME_MAX};
 use dray_proto::time;
 use dray_proto::v1::user_service_client::UserServiceClient;
-use dray_proto::v1::{CreateTokenRequest, CreateTokenResponse, DeleteTokenRequest, RenewTokenRequest, User};
-use std::process::ExitCode;
-use std::time::Duration;
+use dray_proto::v1::{
+    CreateTokenRequest, CreateTokenResponse, DeleteTokenRequest, RenewTokenRequest, User,
+};
+
+use crate::cluster_status;
+use crate::connection::{Connection, Token};
+use crate::context::{ClientConfig, ClusterContext};
+use crate::object::{TOKEN_COLUMNS, token_cells, token_expiry, tokens};
+use crate::output::{Format, Printer};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -98,14 +102,20 @@ pub(super) struct TokenFlags {
 }
 
 /// Runs a `clusterctl token` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let client = &connection.client()?;
     match &args.command {
         Command::Create { user, token, output } => {
             let created = token.create(user, client, out).await?;
             match output {
                 Output::Token => out.line(created.text)?,
-                Output::Context => out.yaml(&context_of(user, created, client, &connection.server).await?)?,
+                Output::Context => {
+                    out.yaml(&context_of(user, created, client, &connection.server).await?)?
+                }
                 Output::Json => out.json(&Json::of(&created))?,
             }
         }
@@ -114,7 +124,11 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
             let token = client
                 .call(async |channel| UserServiceClient::new(channel).renew_token(request).await)
                 .await?;
-            out.line(format_args!("token {} expires on {}", token.id, token_expiry(&token, unix_ms())))?;
+            out.line(format_args!(
+                "token {} expires on {}",
+                token.id,
+                token_expiry(&token, unix_ms())
+            ))?;
         }
         Command::List { user, output } => list(&client.get(user).await?, *output, out)?,
         Command::Delete { user, id } => {
@@ -125,7 +139,9 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
                 validate_only: false,
             };
             client
-                .call(async |channel| UserServiceClient::new(channel).delete_token(request.clone()).await)
+                .call(async |channel| {
+                    UserServiceClient::new(channel).delete_token(request.clone()).await
+                })
                 .await?;
             out.line(format_args!("token {id} of user/{user} revoked"))?;
         }
@@ -148,10 +164,16 @@ impl TokenFlags {
             validate_only: false,
         };
         let created = client
-            .call(async |channel| UserServiceClient::new(channel).create_token(request.clone()).await)
+            .call(async |channel| {
+                UserServiceClient::new(channel).create_token(request.clone()).await
+            })
             .await?;
         if let Some(token) = &created.token {
-            out.note(format_args!("token {} expires on {}", token.id, token_expiry(token, unix_ms())));
+            out.note(format_args!(
+                "token {} expires on {}",
+                token.id,
+                token_expiry(token, unix_ms())
+            ));
         }
         Ok(created)
     }
@@ -166,7 +188,9 @@ pub(super) async fn context_of(
 ) -> anyhow::Result<ClientConfig> {
     let mut servers = servers.to_vec();
     if servers.is_empty() {
-        servers.extend(cluster_status::status(client).await?.schedulers.into_iter().map(|one| one.address));
+        servers.extend(
+            cluster_status::status(client).await?.schedulers.into_iter().map(|one| one.address),
+        );
     }
     let roles = client.get::<User>(user).await?.spec.unwrap_or_default().roles;
     let context = ClusterContext {
@@ -191,10 +215,15 @@ pub(super) fn parse_ttl(text: &str) -> anyhow::Result<Duration> {
 
 fn list(user: &User, format: Format, out: &mut Printer) -> anyhow::Result<()> {
     match format {
-        Format::Data(encoding) => out.data(encoding, &Json::of(&user.status.clone().unwrap_or_default()))?,
+        Format::Data(encoding) => {
+            out.data(encoding, &Json::of(&user.status.clone().unwrap_or_default()))?
+        }
         Format::Name => tokens(user).iter().try_for_each(|token| out.line(&token.id))?,
         Format::Table | Format::Wide => {
-            out.table(TOKEN_COLUMNS, tokens(user).iter().map(|token| token_cells(token, unix_ms())))?;
+            out.table(
+                TOKEN_COLUMNS,
+                tokens(user).iter().map(|token| token_cells(token, unix_ms())),
+            )?;
         }
     }
     Ok(())

@@ -2,16 +2,18 @@
 
 pub(super) mod usage;
 
-use crate::error::bail_usage;
-use crate::output::Printer;
-use crate::output::text::{bytes, span};
-use crate::stream::container::{ContainerArgs, ReportFormat, containers};
+use std::process::ExitCode;
+
 use dray_api::json::Json;
 use dray_client::Client;
 use dray_model::namespace::{qualify, short};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{ContainerProcess, TopRequest};
-use std::process::ExitCode;
+
+use crate::error::bail_usage;
+use crate::output::Printer;
+use crate::output::text::{bytes, span};
+use crate::stream::container::{ContainerArgs, ReportFormat, containers};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -67,9 +69,15 @@ pub(crate) async fn run(
         }
         ("tasks" | "task" | "pods" | "pod", _) => {
             let workload = name.map(|name| qualify(name, namespace));
-            return usage::tasks(client, workload.as_deref(), args.scope.or(namespace), args.output, out)
-                .await
-                .map(|()| ExitCode::SUCCESS);
+            return usage::tasks(
+                client,
+                workload.as_deref(),
+                args.scope.or(namespace),
+                args.output,
+                out,
+            )
+            .await
+            .map(|()| ExitCode::SUCCESS);
         }
         (_, Some(_)) => {
             bail_usage!("expected `top nodes [NODE]`, `top tasks [WORKLOAD]` or `top TASK`");
@@ -86,8 +94,26 @@ pub(crate) async fn run(
 }
 
 fn row(process: ContainerProcess) -> Vec<String> {
-    let ContainerProcess { pid, parent, uid, state, threads, cpu_time, resident_bytes, command, .. } =
-        process;
+    let ContainerProcess {
+        pid,
+        parent,
+        uid,
+        state,
+        threads,
+        cpu_time,
+        resident_bytes,
+        command,
+        ..
+    } = process;
     let [pid, parent, uid] = [pid, parent, uid].map(|id| id.to_string());
-    vec![pid, parent, uid, state, threads.to_string(), span(cpu_time.ms()), bytes(resident_bytes), command]
+    vec![
+        pid,
+        parent,
+        uid,
+        state,
+        threads.to_string(),
+        span(cpu_time.ms()),
+        bytes(resident_bytes),
+        command,
+    ]
 }

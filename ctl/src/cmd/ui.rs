@@ -1,11 +1,16 @@
-//! `ui`: serves the web console on loopback, and passes its calls to the schedulers with the user's credentials.
+//! `ui`: serves the web console on loopback, and passes its calls to the schedulers with the user's
+//! credentials.
 //!
-//! The browser never gets those. It gets a random token that only this process accepts, and sends it in a header, so
-//! neither another user of the machine nor another page in the browser can use the port.
+//! The browser never gets those. It gets a random token that only this process accepts, and sends
+//! it in a header, so neither another user of the machine nor another page in the browser can use
+//! the port.
 
-use crate::connection::Connection;
-use crate::error::bail_usage;
-use crate::output::Printer;
+use std::io::Write as _;
+use std::net::Ipv4Addr;
+use std::process::{ExitCode, Stdio};
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow};
 use axum::Router;
 use axum::extract::{Request, State};
@@ -19,15 +24,14 @@ use dray_proto::v1::user_service_client::UserServiceClient;
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
 use ring::digest::{SHA256, digest};
-use std::io::Write as _;
-use std::net::Ipv4Addr;
-use std::process::{ExitCode, Stdio};
-use std::sync::Arc;
-use std::time::Duration;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+
+use crate::connection::Connection;
+use crate::error::bail_usage;
+use crate::output::Printer;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -54,23 +58,29 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl ui` until Ctrl-C.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> Result<ExitCode> {
     if connection.namespace.is_some() {
         bail_usage!("the console shows all of your namespaces, and takes no --namespace");
     }
     let client = connection.client()?;
     dray_rest::console::dir().map_err(|message| anyhow!(message))?;
-    let identify = async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
+    let identify =
+        async |channel| UserServiceClient::new(channel).get_identity(GetIdentityRequest {}).await;
     let user = client.call(identify).await?.user;
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
     let listener = listener.with_context(|| format!("failed to listen on port {port}"))?;
     let address = listener.local_addr()?;
     let (tokens, token) = watch::channel(new_token());
-    // Whatever has used a fixed port before, such as a forwarded task, may have left a service worker on its origin.
-    let host = args
-        .port
-        .map_or(address.to_string(), |_| format!("{:.12}.localhost:{}", new_token(), address.port()));
+    // Whatever has used a fixed port before, such as a forwarded task, may have left a service
+    // worker on its origin.
+    let host = args.port.map_or(address.to_string(), |_| {
+        format!("{:.12}.localhost:{}", new_token(), address.port())
+    });
     let link = || format!("http://{host}/ui/#token={}", *tokens.borrow());
     let mut terminated = signal(SignalKind::terminate())?;
     out.line(link())?;
@@ -110,25 +120,36 @@ fn router(client: Client, token: watch::Receiver<String>) -> Router {
     dray_rest::console::router().merge(api.layer(from_fn_with_state(token, admit)))
 }
 
-async fn admit(State(token): State<watch::Receiver<String>>, mut request: Request, next: Next) -> Response {
+async fn admit(
+    State(token): State<watch::Receiver<String>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     // The time that a comparison of hashes takes reveals nothing about the token.
     let hash = |text: &str| digest(&SHA256, text.as_bytes()).as_ref().to_vec();
     if dray_rest::authorization(request.headers()).map(|text| hash(&text))
         != Some(hash(&format!("Bearer {}", *token.borrow())))
     {
-        let status = Reason::Unauthenticated.status("use the latest link that `clusterctl ui` has printed");
+        let status =
+            Reason::Unauthenticated.status("use the latest link that `clusterctl ui` has printed");
         return dray_rest::refuse(&request, status);
     }
     request.headers_mut().remove(AUTHORIZATION);
     next.run(request).await
 }
 
-/// Opens a private file that redirects to the link, because `ps` would show an argument. Returns that file.
+/// Opens a private file that redirects to the link, because `ps` would show an argument. Returns
+/// that file.
 fn open_browser(link: &str) -> Option<NamedTempFile> {
     ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(crate::connection::variable)?;
     let mut page = tempfile::Builder::new().prefix("dray-").suffix(".html").tempfile().ok()?;
     write!(page, "<!doctype html><meta http-equiv=refresh content='0;url={link}'>").ok()?;
     let mut open = tokio::process::Command::new("xdg-open");
-    open.arg(page.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
+    open.arg(page.path())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .ok()?;
     Some(page)
 }

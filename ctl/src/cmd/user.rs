@@ -1,5 +1,14 @@
 //! `user`: adds users and sets their roles.
 
+use std::process::ExitCode;
+
+use anyhow::{Context as _, ensure};
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
+use dray_model::object::user::RoleBinding;
+use dray_proto::v1::user_service_client::UserServiceClient;
+use dray_proto::v1::{PutUserRequest, User};
+
 use super::get;
 use super::token::{TokenFlags, context_of};
 use crate::connection::Connection;
@@ -8,13 +17,6 @@ use crate::error::bail_usage;
 use crate::object::{ObjectKind, ObjectSelection};
 use crate::output::text::dry_suffix;
 use crate::output::{Format, Printer, Scope};
-use anyhow::{Context as _, ensure};
-use dray_api::Object as _;
-use dray_client::{Client, request_id};
-use dray_model::object::user::RoleBinding;
-use dray_proto::v1::user_service_client::UserServiceClient;
-use dray_proto::v1::{PutUserRequest, User};
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -86,7 +88,11 @@ struct PutArgs {
 }
 
 /// Runs a `clusterctl user` subcommand.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let kind = ObjectKind::User;
     let client = &connection.client()?;
     match &args.command {
@@ -110,11 +116,13 @@ pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 }
 
 impl PutArgs {
-    /// Refuses `--role operator -n shop`, which looks like a role in one namespace, but would apply in all.
+    /// Refuses `--role operator -n shop`, which looks like a role in one namespace, but would apply
+    /// in all.
     fn check_scope(&self, connection: &Connection) -> anyhow::Result<()> {
         if let Some(namespace) = &connection.namespace {
             bail_usage!(
-                "users are in no namespace; to restrict a role of {}, write --role ROLE:{namespace}",
+                "users are in no namespace; to restrict a role of {}, write --role \
+                 ROLE:{namespace}",
                 self.name
             );
         }
@@ -138,9 +146,10 @@ async fn add(
     if args.dry_run {
         return Ok(());
     }
-    let context =
-        async { context_of(name, token.create(name, client, out).await?, client, &connection.server).await }
-            .await;
+    let context = async {
+        context_of(name, token.create(name, client, out).await?, client, &connection.server).await
+    }
+    .await;
     out.yaml(&context.with_context(|| format!("user/{name} has no token yet; {another}"))?)
 }
 
@@ -151,7 +160,10 @@ async fn put(args: &PutArgs, mut user: User, client: &Client) -> anyhow::Result<
         spec.roles = args.roles.iter().map(ToString::to_string).collect();
     }
     spec.allow_certificate = args.allow_certificate.unwrap_or(spec.allow_certificate);
-    let request = PutUserRequest { user: Some(user), request_id: request_id(), validate_only: args.dry_run };
-    client.call(async |channel| UserServiceClient::new(channel).put_user(request.clone()).await).await?;
+    let request =
+        PutUserRequest { user: Some(user), request_id: request_id(), validate_only: args.dry_run };
+    client
+        .call(async |channel| UserServiceClient::new(channel).put_user(request.clone()).await)
+        .await?;
     Ok(())
 }

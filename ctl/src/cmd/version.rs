@@ -1,10 +1,12 @@
 //! `version`: prints the client and server versions.
 
+use std::process::ExitCode;
+
+use serde::Serialize;
+
 use crate::cluster_status::status;
 use crate::connection::Connection;
 use crate::output::{Format, Printer};
-use serde::Serialize;
-use std::process::ExitCode;
 
 const CLIENT_VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -34,7 +36,11 @@ pub(super) fn view(server: Option<&str>) -> Versions<'_> {
 }
 
 /// Runs `clusterctl version`.
-pub(crate) async fn run(args: &Args, connection: &Connection, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    args: &Args,
+    connection: &Connection,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let server = server_version(connection).await.ok();
     match args.output {
         Format::Data(encoding) => out.data(encoding, &view(server.as_deref()))?,

@@ -3,18 +3,20 @@
 mod backup;
 mod file;
 
-use crate::output::Printer;
-use crate::output::text::dry_suffix;
-use crate::wait::with_timeout;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
 use clap::Subcommand;
 use dray_api::Object as _;
 use dray_client::{Client, Selection, request_id};
 use dray_proto::v1::volume_service_client::VolumeServiceClient;
 use dray_proto::v1::{AttachVolumeRequest, FailoverVolumesRequest, MoveVolumeRequest, Volume};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::time::Duration;
+
+use crate::output::Printer;
+use crate::output::text::dry_suffix;
+use crate::wait::with_timeout;
 
 /// Interval at which `volume move` checks whether the volume has reached the target node.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -97,8 +99,8 @@ enum Command {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Restart a task whose node is lost from the copy of its volumes on another node (the volume replica),
-    /// regardless of replication lag
+    /// Restart a task whose node is lost from the copy of its volumes on another node (the volume
+    /// replica), regardless of replication lag
     #[command(after_help = FAILOVER_EXAMPLES)]
     Failover {
         /// Task to fail over
@@ -184,10 +186,16 @@ pub(super) async fn attach(
         ..Default::default()
     };
     let volume = client
-        .call(async |channel| VolumeServiceClient::new(channel).attach_volume(request.clone()).await)
+        .call(async |channel| {
+            VolumeServiceClient::new(channel).attach_volume(request.clone()).await
+        })
         .await?;
     let dry = dry_suffix(dry_run);
-    Ok(out.line(format_args!("volume/{name} attached as {} on {}{dry}", volume.name(), volume.node))?)
+    Ok(out.line(format_args!(
+        "volume/{name} attached as {} on {}{dry}",
+        volume.name(),
+        volume.node
+    ))?)
 }
 
 /// Maps the path `-` to `None`; both mean stdin or stdout.
@@ -195,11 +203,21 @@ fn unless_dash(file: Option<&Path>) -> Option<&Path> {
     file.filter(|path| *path != Path::new("-"))
 }
 
-async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
-    let request =
-        FailoverVolumesRequest { task: task.to_owned(), request_id: request_id(), validate_only: dry_run };
+async fn failover(
+    task: &str,
+    dry_run: bool,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
+    let request = FailoverVolumesRequest {
+        task: task.to_owned(),
+        request_id: request_id(),
+        validate_only: dry_run,
+    };
     let done = client
-        .call(async |channel| VolumeServiceClient::new(channel).failover_volumes(request.clone()).await)
+        .call(async |channel| {
+            VolumeServiceClient::new(channel).failover_volumes(request.clone()).await
+        })
         .await?;
     for volume in done.items {
         let name = volume.name();
@@ -209,8 +227,8 @@ async fn failover(task: &str, dry_run: bool, client: &Client, out: &mut Printer)
     Ok(())
 }
 
-/// Moves a volume to `node`, together with all other volumes of the same task, and waits until the move
-/// completes.
+/// Moves a volume to `node`, together with all other volumes of the same task, and waits until the
+/// move completes.
 pub(super) async fn move_to(
     name: &str,
     node: &str,

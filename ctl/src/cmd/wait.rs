@@ -1,17 +1,19 @@
 //! `wait`: waits until tasks exit, become ready, or are deleted.
 
-use crate::object::{ObjectKind, bare_name, status_message};
-use crate::output::Printer;
-use crate::output::progress::Spinner;
-use crate::stream::container::ReportFormat;
-use crate::wait::{WatchCache, with_timeout};
+use std::process::ExitCode;
+
 use anyhow::{Context, Result, bail};
 use dray_api::Object;
 use dray_api::wait::{READY, Verdict};
 use dray_client::{Client, Selection};
 use dray_proto::v1::{Task, TaskPhase};
 use serde_json::json;
-use std::process::ExitCode;
+
+use crate::object::{ObjectKind, bare_name, status_message};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::stream::container::ReportFormat;
+use crate::wait::{WatchCache, with_timeout};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -74,21 +76,24 @@ pub(crate) async fn run(args: &Args, client: &Client, out: &mut Printer) -> Resu
     match args.output {
         ReportFormat::Table => codes.iter().flatten().try_for_each(|code| out.line(code))?,
         ReportFormat::Json => {
-            let items =
-                tasks.iter().zip(codes).map(|(task, code)| json!({ "task": task.name(), "exitCode": code }));
+            let items = tasks
+                .iter()
+                .zip(codes)
+                .map(|(task, code)| json!({ "task": task.name(), "exitCode": code }));
             out.json(&json!({ "items": items.collect::<Vec<_>>() }))?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the container's exit code if it isn't running, or if it has exited since the initial state
-/// `first`.
+/// Returns the container's exit code if it isn't running, or if it has exited since the initial
+/// state `first`.
 fn exit_code(first: &Task, now: Option<&Task>) -> Result<Option<i32>> {
     let Some(now) = now else {
         bail!("task {} was deleted before its node reported an exit code", first.name())
     };
-    let has_ended = matches!(now.phase(), TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Stopped);
+    let has_ended =
+        matches!(now.phase(), TaskPhase::Exited | TaskPhase::BackOff | TaskPhase::Stopped);
     match now.last_exit {
         Some(exit) if has_ended || now.last_exit != first.last_exit => Ok(Some(exit.code)),
         None if has_ended => bail!("task {} was stopped without a reported exit code", now.name()),
@@ -106,8 +111,8 @@ fn is_ready(first: &Task, now: Option<&Task>) -> Result<bool> {
     }
 }
 
-/// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial state and
-/// its current state, which is `None` once the task is deleted.
+/// Watches tasks until `judge` has returned a result for each. `judge` receives a task's initial
+/// state and its current state, which is `None` once the task is deleted.
 pub(super) async fn wait_for_tasks<T>(
     client: &Client,
     tasks: &[Task],
@@ -118,11 +123,13 @@ pub(super) async fn wait_for_tasks<T>(
         return Ok(Vec::new());
     }
     let mut known =
-        WatchCache::<Task>::open(client, Selection::any_of("name", tasks.iter().map(Task::name))).await?;
+        WatchCache::<Task>::open(client, Selection::any_of("name", tasks.iter().map(Task::name)))
+            .await?;
     let mut waiting = Spinner::new(out);
     let mut results: Vec<Option<T>> = tasks.iter().map(|_| None).collect();
     loop {
-        for (first, result) in tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none()) {
+        for (first, result) in tasks.iter().zip(&mut results).filter(|(_, result)| result.is_none())
+        {
             *result = judge(first, known.objects.get(first.name()))?;
         }
         let Some(open) = results.iter().position(Option::is_none) else {
@@ -137,8 +144,9 @@ pub(super) async fn wait_for_tasks<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use TaskPhase::{Exited, Running};
+
+    use super::*;
 
     #[test]
     fn running_container_ignores_previous_exit() {
@@ -158,7 +166,11 @@ mod tests {
             (Running, Some(2), Some(3)),
             (Exited, Some(1), Some(3)),
         ] {
-            assert_eq!(exit_code(&first, Some(&task(phase, at_ms))).unwrap(), code, "{phase:?} {at_ms:?}");
+            assert_eq!(
+                exit_code(&first, Some(&task(phase, at_ms))).unwrap(),
+                code,
+                "{phase:?} {at_ms:?}"
+            );
         }
         assert!(exit_code(&first, None).is_err());
     }

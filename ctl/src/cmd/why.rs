@@ -1,16 +1,18 @@
-//! `clusterctl why`: explains why a task is on its node, or how loaded a node is, as reported by the balancer
-//! (which migrates tasks off overloaded nodes).
+//! `clusterctl why`: explains why a task is on its node, or how loaded a node is, as reported by
+//! the balancer (which migrates tasks off overloaded nodes).
 
-use crate::error::bail_usage;
-use crate::object::{self, ObjectKind, ObjectSelection};
-use crate::output::{Printer, describe};
-use crate::stream::container::ReportFormat;
+use std::process::ExitCode;
+
 use dray_api::json::Json;
 use dray_client::Client;
 use dray_proto::v1::ExplainRequest;
 use dray_proto::v1::balancer_service_client::BalancerServiceClient;
 use dray_proto::v1::explain_request::Subject;
-use std::process::ExitCode;
+
+use crate::error::bail_usage;
+use crate::object::{self, ObjectKind, ObjectSelection};
+use crate::output::{Printer, describe};
+use crate::stream::container::ReportFormat;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,20 +46,22 @@ pub(crate) async fn run(
     namespace: &str,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let subject = match ObjectSelection::parse_with_default_kind(ObjectKind::Task, &args.subject, namespace)?
-    {
-        ObjectSelection { kind: ObjectKind::Node, names } if names.len() == 1 => {
-            Subject::Node(names.concat())
-        }
-        ObjectSelection { kind: ObjectKind::Task, names } if names.len() == 1 => {
-            let word = args.subject.join("/");
-            let is_node = !word.contains('/') && object::get(client, ObjectKind::Node, &word).await.is_ok();
-            if is_node { Subject::Node(word) } else { Subject::Task(names.concat()) }
-        }
-        ObjectSelection { .. } => {
-            bail_usage!("exactly one task or node is required");
-        }
-    };
+    let subject =
+        match ObjectSelection::parse_with_default_kind(ObjectKind::Task, &args.subject, namespace)?
+        {
+            ObjectSelection { kind: ObjectKind::Node, names } if names.len() == 1 => {
+                Subject::Node(names.concat())
+            }
+            ObjectSelection { kind: ObjectKind::Task, names } if names.len() == 1 => {
+                let word = args.subject.join("/");
+                let is_node = !word.contains('/')
+                    && object::get(client, ObjectKind::Node, &word).await.is_ok();
+                if is_node { Subject::Node(word) } else { Subject::Task(names.concat()) }
+            }
+            ObjectSelection { .. } => {
+                bail_usage!("exactly one task or node is required");
+            }
+        };
     let request = ExplainRequest { subject: Some(subject) };
     let explained = client
         .call(async |channel| BalancerServiceClient::new(channel).explain(request.clone()).await)

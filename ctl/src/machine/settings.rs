@@ -1,12 +1,14 @@
-//! Computes a machine's configuration files from the existing ones, the cluster's settings and the flags. Does no I/O.
+//! Computes a machine's configuration files from the existing ones, the cluster's settings and the
+//! flags. Does no I/O.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::str::FromStr;
 
 use anyhow::{Context as _, Result, ensure};
 use dray_model::NodeName;
 use dray_model::installed::{AGENT_PORT, SCHEDULER_PORT};
 use dray_model::node::COMMON_SETTINGS;
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::str::FromStr;
 use toml::{Table, Value};
 
 /// The cgroup that `dray-containers.service` delegates.
@@ -52,7 +54,8 @@ impl Settings {
         let name = self.name.iter().map(|name| format!("--name={name}"));
         let address = self.address.iter().map(|address| format!("--address={address}"));
         let node = self.node_setting.iter().map(|one| format!("--node-setting={}", one.text));
-        let scheduler = self.scheduler_setting.iter().map(|one| format!("--scheduler-setting={}", one.text));
+        let scheduler =
+            self.scheduler_setting.iter().map(|one| format!("--scheduler-setting={}", one.text));
         name.chain(address).chain(node).chain(scheduler).collect()
     }
 
@@ -107,7 +110,8 @@ pub(super) fn inherit(common: &BTreeMap<String, u32>, own: &Table) -> Result<Tab
 
 /// Makes WireGuard the default of a node whose overlay would cross the internet.
 pub(super) fn encrypt_if_public(node: &mut Table) {
-    let underlay = node.get("underlay_ip").and_then(|address| address.as_str()?.parse::<Ipv4Addr>().ok());
+    let underlay =
+        node.get("underlay_ip").and_then(|address| address.as_str()?.parse::<Ipv4Addr>().ok());
     if underlay.is_some_and(is_public) {
         node.entry("encryption").or_insert("wireguard".into());
     }
@@ -146,8 +150,11 @@ mod tests {
     #[test]
     fn existing_settings_are_kept() {
         let old: Table =
-            "name = 'a'\nlisten = '10.0.0.1:7'\nopen_nodes = true\n[capacity]\npids = 9".parse().unwrap();
-        let node_setting = ["capacity.memory=4Gi", "first_id=65536"].map(|text| text.parse().unwrap()).into();
+            "name = 'a'\nlisten = '10.0.0.1:7'\nopen_nodes = true\n[capacity]\npids = 9"
+                .parse()
+                .unwrap();
+        let node_setting =
+            ["capacity.memory=4Gi", "first_id=65536"].map(|text| text.parse().unwrap()).into();
         let settings = Settings { node_setting, ..Settings::default() };
         let name = "a".parse().unwrap();
         let other = Ipv4Addr::new(10, 0, 0, 2);
@@ -157,7 +164,10 @@ mod tests {
         assert_eq!(new["listen"], old["listen"]);
 
         let moved = Settings { address: Some(other), ..settings };
-        assert_eq!(moved.node(Some(&old), (&name, other), &[]).unwrap()["listen"], "10.0.0.2:7".into());
+        assert_eq!(
+            moved.node(Some(&old), (&name, other), &[]).unwrap()["listen"],
+            "10.0.0.2:7".into()
+        );
         assert!(moved.node(Some(&old), (&"b".parse().unwrap(), other), &[]).is_err());
     }
 

@@ -1,9 +1,14 @@
-//! Makes this machine a node or a scheduler: writes its keys and configuration, and starts its services.
+//! Makes this machine a node or a scheduler: writes its keys and configuration, and starts its
+//! services.
 //!
 //! A configuration file is written last, so a machine that has one has all that belongs to it.
 
-use super::settings::{Settings, advertised, encrypt_if_public};
-use super::{CLUSTER_ID_FILE, Machine};
+use std::fs::{self, File, Permissions};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_client::Client;
 use dray_linux::file::replace_file_durably;
@@ -15,12 +20,10 @@ use dray_pki::tls::{CertificateFiles, Credentials};
 use dray_proto::internal::join_service_client::JoinServiceClient;
 use dray_proto::internal::{JoinRequest, JoinResponse};
 use dray_proto::status::Reason;
-use std::fs::{self, File, Permissions};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-use std::path::Path;
-use std::time::{Duration, Instant};
 use toml::Table;
+
+use super::settings::{Settings, advertised, encrypt_if_public};
+use super::{CLUSTER_ID_FILE, Machine};
 
 /// Timeout for a service to start, and to connect to the leader. Generous, for slow machines.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(180);
@@ -60,21 +63,25 @@ impl<'a> Setup<'a> {
             (None, Some(name)) => name.parse()?,
             (None, None) => host_name()?,
         };
-        let configured =
-            machine.node.iter().chain(&machine.scheduler).find_map(|config| ipv4(advertised(config)?));
+        let configured = machine
+            .node
+            .iter()
+            .chain(&machine.scheduler)
+            .find_map(|config| ipv4(advertised(config)?));
         let address = match settings.address.or(configured) {
             Some(address) => address,
             None => source_address(scheduler.unwrap_or(OUTSIDE))?,
         };
         TcpListener::bind((address, 0)).with_context(|| {
             format!(
-                "this machine has no address {address}; use --address, or `clusterctl leave` if it is a clone"
+                "this machine has no address {address}; use --address, or `clusterctl leave` if \
+                 it is a clone"
             )
         })?;
         let dir = Path::new(AGENT_CONFIG).with_file_name("");
         // The scheduler's user must be able to read its configuration, whatever the umask.
-        let lock =
-            fs::create_dir_all(&dir).and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o755)));
+        let lock = fs::create_dir_all(&dir)
+            .and_then(|()| fs::set_permissions(&dir, Permissions::from_mode(0o755)));
         let lock = lock
             .and_then(|()| File::open(&dir))
             .with_context(|| format!("failed to create {}", dir.display()))?;
@@ -85,27 +92,30 @@ impl<'a> Setup<'a> {
         Ok(Setup { machine, settings, name, address, is_first, _lock: lock })
     }
 
-    /// Validates the configuration that this machine would get as a node, before the cluster hears of it.
+    /// Validates the configuration that this machine would get as a node, before the cluster hears
+    /// of it.
     pub(crate) async fn check_node(&self) -> Result<()> {
         let config = self.node_config(&[OUTSIDE.into()])?;
         if self.is_first {
             check_encryption(&config).await.context(
-                "the overlay is encrypted by default on a public address; choose a private address with --address, or \
-                 accept unencrypted traffic with `--node-setting encryption=none`",
+                "the overlay is encrypted by default on a public address; choose a private \
+                 address with --address, or accept unencrypted traffic with `--node-setting \
+                 encryption=none`",
             )?;
         }
 
         self.check(&AGENT, self.machine.node.as_ref(), &config).await
     }
 
-    /// Joins as a node, and as a scheduler if the token says so. Returns the time of the node's certificate if the
-    /// agent has yet to connect.
+    /// Joins as a node, and as a scheduler if the token says so. Returns the time of the node's
+    /// certificate if the agent has yet to connect.
     pub(crate) async fn join(&self, token: &JoinToken) -> Result<Option<u64>> {
         self.check_node().await?;
         let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
         let mut key = PrivateKey::ensure(&files.key)?;
         let mut joined = self.call(token, &key, None).await;
-        let is_revoked = joined.as_ref().is_err_and(|error| has_reason(error, Reason::NodeNotApproved));
+        let is_revoked =
+            joined.as_ref().is_err_and(|error| has_reason(error, Reason::NodeNotApproved));
         if is_revoked {
             // The agent must not save its old key again.
             self.systemctl("stop", &AGENT).await?;
@@ -114,7 +124,8 @@ impl<'a> Setup<'a> {
             key = PrivateKey::ensure(&files.key)?;
             joined = self.call(token, &key, None).await;
         }
-        let JoinResponse { schedulers, credentials, labels, scheduler, encrypted, common_settings } = joined?;
+        let JoinResponse { schedulers, credentials, labels, scheduler, encrypted, common_settings } =
+            joined?;
         let renewal = credentials.context("the cluster sent no certificate")?;
         let credentials = Credentials::new(&renewal.roots, &renewal.certificate, &key.text())?;
         credentials.renew(&renewal)?;
@@ -139,7 +150,10 @@ impl<'a> Setup<'a> {
         let scheduler_address = match (scheduler, &self.machine.scheduler) {
             (Some(new), _) => {
                 let base = format!("id = {}\n{}", new.id, new.settings).parse()?;
-                Some(self.start_scheduler(Some((base, ClusterKey::parse(&new.cluster_key)?))).await?)
+                Some(
+                    self.start_scheduler(Some((base, ClusterKey::parse(&new.cluster_key)?)))
+                        .await?,
+                )
             }
             (None, Some(old)) if self.settings.scheduler(old.clone(), self.address) != *old => {
                 self.start_scheduler(None).await.map(|_| None)?
@@ -152,7 +166,8 @@ impl<'a> Setup<'a> {
         Ok(is_starting.then_some(renewal.time_ms))
     }
 
-    /// Waits until the agent has saved a renewal that is later than `time_ms`, which only the leader sends.
+    /// Waits until the agent has saved a renewal that is later than `time_ms`, which only the
+    /// leader sends.
     pub(crate) async fn wait_for_agent(&self, time_ms: u64) -> Result<()> {
         let files = CertificateFiles::in_dir(AGENT_CERTIFICATE_DIR.as_ref());
         self.wait(&AGENT, "connect to the leader", || {
@@ -161,22 +176,29 @@ impl<'a> Setup<'a> {
         .await
     }
 
-    /// Starts the scheduler and returns its address. `new` has the settings for a machine without any, and the key for one
-    /// whose key is missing or older.
-    pub(crate) async fn start_scheduler(&self, new: Option<(Table, ClusterKey)>) -> Result<SocketAddr> {
+    /// Starts the scheduler and returns its address. `new` has the settings for a machine without
+    /// any, and the key for one whose key is missing or older.
+    pub(crate) async fn start_scheduler(
+        &self,
+        new: Option<(Table, ClusterKey)>,
+    ) -> Result<SocketAddr> {
         let old = self.machine.scheduler.as_ref();
         let (base, key) = new.unzip();
-        let config = self.settings.scheduler(old.cloned().or(base).unwrap_or_default(), self.address);
+        let config =
+            self.settings.scheduler(old.cloned().or(base).unwrap_or_default(), self.address);
         self.check(&SCHEDULER, old, &config).await?;
         let data_dir = self.machine.data_dir(super::Role::Scheduler);
         ensure!(
-            old.is_some() || !fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()),
-            "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that file, or delete the data \
-             with `clusterctl leave --only scheduler --yes`"
+            old.is_some()
+                || !fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()),
+            "{data_dir} has a scheduler's data, but {SCHEDULER_CONFIG} is missing; restore that \
+             file, or delete the data with `clusterctl leave --only scheduler --yes`"
         );
-        let file = Path::new(config.get("key_file").and_then(|path| path.as_str()).unwrap_or(CLUSTER_KEY));
+        let file =
+            Path::new(config.get("key_file").and_then(|path| path.as_str()).unwrap_or(CLUSTER_KEY));
         let is_needed = |key: &ClusterKey| {
-            old.is_none() || ClusterKey::load(file).ok().is_none_or(|own| own.number() < key.number())
+            old.is_none()
+                || ClusterKey::load(file).ok().is_none_or(|own| own.number() < key.number())
         };
         if let Some(key) = key.filter(is_needed) {
             self.systemctl("stop", &SCHEDULER).await?;
@@ -195,8 +217,11 @@ impl<'a> Setup<'a> {
     }
 
     fn node_config(&self, schedulers: &[String]) -> Result<Table> {
-        let mut config =
-            self.settings.node(self.machine.node.as_ref(), (&self.name, self.address), schedulers)?;
+        let mut config = self.settings.node(
+            self.machine.node.as_ref(),
+            (&self.name, self.address),
+            schedulers,
+        )?;
         // The other nodes inherit this.
         if self.is_first {
             encrypt_if_public(&mut config);
@@ -217,12 +242,18 @@ impl<'a> Setup<'a> {
             scheduler_address: scheduler.map(|address| address.to_string()).unwrap_or_default(),
         };
         let client = Client::with_servers(token.schedulers(), &token.credentials()?)?;
-        match client.call(async |channel| JoinServiceClient::new(channel).join(request.clone()).await).await {
+        match client
+            .call(async |channel| JoinServiceClient::new(channel).join(request.clone()).await)
+            .await
+        {
             Err(dray_client::CallError::Unreachable { tried, .. }) => {
-                let tried: String =
-                    tried.iter().map(|(address, error)| format!("\n  {address}: {error}")).collect();
+                let tried: String = tried
+                    .iter()
+                    .map(|(address, error)| format!("\n  {address}: {error}"))
+                    .collect();
                 bail!(
-                    "no scheduler of the token's cluster responds; check the firewalls, or create a new token:{tried}"
+                    "no scheduler of the token's cluster responds; check the firewalls, or create \
+                     a new token:{tried}"
                 )
             }
             response => Ok(response?),
@@ -237,18 +268,20 @@ impl<'a> Setup<'a> {
                 .with_context(|| format!("{} can't listen on {address}", service.name))?;
         }
         let script = format!("{} --check --config settings", service.name);
-        let checked = self.machine.shell.run_with_files(&script, [("settings", new.to_string())]).await;
+        let checked =
+            self.machine.shell.run_with_files(&script, [("settings", new.to_string())]).await;
         checked.map(drop).with_context(|| format!("{} refuses its configuration", service.name))
     }
 
-    /// Writes a service's configuration, and restarts the service if that matters. Returns whether it is starting.
+    /// Writes a service's configuration, and restarts the service if that matters. Returns whether
+    /// it is starting.
     async fn start(&self, service: &Service, old: Option<&Table>, new: &Table) -> Result<bool> {
         // An agent learns of new schedulers from the leader.
         let essence = |config: &Table| {
             config.clone().into_iter().filter(|(key, _)| key != "schedulers").collect::<Table>()
         };
-        let is_current =
-            old.map(essence) == Some(essence(new)) && self.systemctl("is-active", service).await.is_ok();
+        let is_current = old.map(essence) == Some(essence(new))
+            && self.systemctl("is-active", service).await.is_ok();
         if !is_current {
             write(service.config.as_ref(), &new.to_string())?;
             self.systemctl("enable", service).await?;
@@ -258,14 +291,21 @@ impl<'a> Setup<'a> {
     }
 
     async fn systemctl(&self, verb: &str, service: &Service) -> Result<()> {
-        self.machine.shell.run(&format!("systemctl --quiet {verb} {}", service.name), b"").await.map(drop)
+        self.machine
+            .shell
+            .run(&format!("systemctl --quiet {verb} {}", service.name), b"")
+            .await
+            .map(drop)
     }
 
     async fn wait(&self, service: &Service, what: &str, is_done: impl Fn() -> bool) -> Result<()> {
         let started = Instant::now();
         while !is_done() {
             let name = service.name;
-            ensure!(started.elapsed() < START_TIMEOUT, "{name} failed to {what}; see `journalctl -u {name}`");
+            ensure!(
+                started.elapsed() < START_TIMEOUT,
+                "{name} failed to {what}; see `journalctl -u {name}`"
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -277,14 +317,18 @@ fn has_reason(error: &anyhow::Error, reason: Reason) -> bool {
 }
 
 fn host_name() -> Result<NodeName> {
-    let full = fs::read_to_string("/proc/sys/kernel/hostname").context("failed to read the host name")?;
+    let full =
+        fs::read_to_string("/proc/sys/kernel/hostname").context("failed to read the host name")?;
     let short = full.trim().split('.').next().unwrap_or_default().to_lowercase();
-    short.parse().with_context(|| format!("the host name {short:?} can't be a node's name; use --name"))
+    short
+        .parse()
+        .with_context(|| format!("the host name {short:?} can't be a node's name; use --name"))
 }
 
 /// Returns the address from which this machine reaches `destination`.
 fn source_address(destination: &str) -> Result<Ipv4Addr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.connect(destination).map(|()| socket));
+    let socket = UdpSocket::bind("0.0.0.0:0")
+        .and_then(|socket| socket.connect(destination).map(|()| socket));
     let address = socket.and_then(|socket| socket.local_addr()).ok().and_then(ipv4);
     address.context("failed to detect this machine's IPv4 address; use --address")
 }
@@ -300,7 +344,8 @@ fn write(path: &Path, text: &str) -> Result<()> {
     readable.with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// If the node is to encrypt, creates a WireGuard link in a network namespace that ends with the command.
+/// If the node is to encrypt, creates a WireGuard link in a network namespace that ends with the
+/// command.
 async fn check_encryption(config: &Table) -> Result<()> {
     if config.get("encryption").and_then(|kind| kind.as_str()) != Some("wireguard") {
         return Ok(());

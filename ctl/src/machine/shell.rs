@@ -1,12 +1,15 @@
-//! Runs shell scripts as root, on this machine or over the system's `ssh`, with the user's keys and configuration.
+//! Runs shell scripts as root, on this machine or over the system's `ssh`, with the user's keys and
+//! configuration.
 
-use crate::connection::variable;
-use crate::error::bail_usage;
-use anyhow::{Context as _, Result, bail, ensure};
 use std::process::Stdio;
+
+use anyhow::{Context as _, Result, bail, ensure};
 use tempfile::TempDir;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
+
+use crate::connection::variable;
+use crate::error::bail_usage;
 
 /// The exit code with which ssh reports its own errors.
 const SSH_FAILED: i32 = 255;
@@ -36,7 +39,8 @@ pub(super) enum Shell {
     Ssh {
         command: Vec<String>,
         destination: String,
-        /// Has the socket through which all scripts share one connection, so that ssh asks for a password only once.
+        /// Has the socket through which all scripts share one connection, so that ssh asks for a
+        /// password only once.
         control: TempDir,
     },
 }
@@ -44,10 +48,14 @@ pub(super) enum Shell {
 impl Shell {
     pub(super) fn new(destination: Option<&str>, flags: &SshFlags) -> Result<Shell> {
         let Some(destination) = destination else {
-            ensure!(rustix::process::geteuid().is_root(), "this command must run as root; use sudo");
+            ensure!(
+                rustix::process::geteuid().is_root(),
+                "this command must run as root; use sudo"
+            );
             return Ok(Shell::Local);
         };
-        let command = flags.ssh.clone().or_else(|| variable("DRAY_SSH")).unwrap_or_else(|| "ssh".into());
+        let command =
+            flags.ssh.clone().or_else(|| variable("DRAY_SSH")).unwrap_or_else(|| "ssh".into());
         let Some(command) = shlex::split(&command).filter(|words| !words.is_empty()) else {
             bail_usage!("invalid ssh command {command:?}");
         };
@@ -58,7 +66,11 @@ impl Shell {
     /// Runs a script until its first error, and returns its standard output.
     pub(super) async fn run(&self, script: &str, input: &[u8]) -> Result<String> {
         let mut command = self.command(&format!("set -eu\nssh_connection=$1\n{script}"))?;
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
         let program = command.as_std().get_program().display().to_string();
         let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
         let mut stdin = child.stdin.take().context("the script has no input")?;
@@ -145,7 +157,10 @@ impl std::fmt::Display for Shell {
 
 async fn read(from: Option<impl AsyncRead + Unpin>) -> Result<String> {
     let mut bytes = Vec::new();
-    from.context("the script has no output")?.take(OUTPUT_BYTES_MAX).read_to_end(&mut bytes).await?;
+    from.context("the script has no output")?
+        .take(OUTPUT_BYTES_MAX)
+        .read_to_end(&mut bytes)
+        .await?;
     ensure!((bytes.len() as u64) < OUTPUT_BYTES_MAX, "the machine prints too much");
     Ok(String::from_utf8_lossy(&bytes).into())
 }

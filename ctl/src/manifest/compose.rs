@@ -1,16 +1,19 @@
-//! Compose files passed with `-f`. `dray_compose` converts them to manifests, which are then validated like
-//! any other.
+//! Compose files passed with `-f`. `dray_compose` converts them to manifests, which are then
+//! validated like any other.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use dray_compose::{ComposeOptions, Project};
 
 use super::file::ManifestFile;
 use super::{Manifest, ManifestProblem, Manifests};
-use dray_compose::{ComposeOptions, Project};
-use std::path::PathBuf;
-use std::sync::Arc;
 
 /// Flags shared by all commands that accept Compose files.
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub(crate) struct ComposeArgs {
-    /// Name of the project and its namespace [default: --namespace, the file's `name`, or its directory name]
+    /// Name of the project and its namespace [default: --namespace, the file's `name`, or its
+    /// directory name]
     #[arg(short, long, value_name = "NAME", help_heading = "Compose files")]
     project_name: Option<String>,
     /// Enable the services of this profile; '*' enables all profiles
@@ -22,8 +25,8 @@ pub(crate) struct ComposeArgs {
 }
 
 impl Manifests {
-    /// Merges Compose files into one project, adds the manifests generated from it, and returns any errors.
-    /// `namespace` is the value of `--namespace`.
+    /// Merges Compose files into one project, adds the manifests generated from it, and returns any
+    /// errors. `namespace` is the value of `--namespace`.
     pub(super) fn add_project(
         &mut self,
         files: Vec<ManifestFile>,
@@ -33,15 +36,16 @@ impl Manifests {
         if files.is_empty() {
             let unused = ManifestProblem::in_file(
                 "-f",
-                "no Compose file given; --project-name, --profile and --env-file apply only to Compose files",
+                "no Compose file given; --project-name, --profile and --env-file apply only to \
+                 Compose files",
             );
             return if *args == ComposeArgs::default() { Vec::new() } else { vec![unused] };
         }
         let files: Vec<_> = files.into_iter().map(|file| (file.name.into(), file.text)).collect();
         match dray_compose::convert(&files, &args.options(namespace)) {
             Ok(project) if namespace.is_some_and(|namespace| namespace != project.name) => {
-                let problem =
-                    "differs from --namespace, but a Compose project is a namespace; use only one of them";
+                let problem = "differs from --namespace, but a Compose project is a namespace; \
+                               use only one of them";
                 vec![ManifestProblem::in_file("--project-name", problem)]
             }
             Ok(project) => self.add_converted(project),
@@ -55,7 +59,8 @@ impl Manifests {
     fn add_converted(&mut self, project: Project) -> Vec<ManifestProblem> {
         if !self.add_generated(&project.namespace).is_empty() {
             let problem = format!(
-                "the project name {:?} is reserved or invalid as the name of a namespace; choose another with -p NAME",
+                "the project name {:?} is reserved or invalid as the name of a namespace; choose \
+                 another with -p NAME",
                 project.name
             );
             return vec![ManifestProblem::in_compose(project.namespace.origin(""), &problem)];
@@ -70,17 +75,21 @@ impl Manifests {
     fn add_generated(&mut self, manifest: &dray_compose::Manifest) -> Vec<ManifestProblem> {
         let name = manifest.origin("").file.name.clone();
         match serde_json::to_string_pretty(manifest) {
-            Ok(text) => {
-                self.add(&Arc::new(ManifestFile { name, text, compose_origin: Some(manifest.clone()) }))
-            }
+            Ok(text) => self.add(&Arc::new(ManifestFile {
+                name,
+                text,
+                compose_origin: Some(manifest.clone()),
+            })),
             Err(error) => vec![ManifestProblem::in_file(&name, &error.to_string())],
         }
     }
 
-    /// Adds the Compose project's namespace to the manifests to apply, unless one of them defines it.
+    /// Adds the Compose project's namespace to the manifests to apply, unless one of them defines
+    /// it.
     pub(crate) fn include_project_namespace(&mut self) {
         let Some(namespace) = self.project_namespace.take() else { return };
-        let is_same = |other: &Manifest| other.kind() == namespace.kind() && other.name() == namespace.name();
+        let is_same =
+            |other: &Manifest| other.kind() == namespace.kind() && other.name() == namespace.name();
         if !self.all.iter().any(is_same) {
             self.all.insert(0, namespace);
         }

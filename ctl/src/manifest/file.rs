@@ -6,14 +6,14 @@ pub(crate) struct ManifestFile {
     /// The path as the user gave it, or `stdin`.
     pub(crate) name: String,
     pub(crate) text: String,
-    /// Set if the manifest text was generated from a Compose file. Errors then point at lines of the Compose
-    /// file.
+    /// Set if the manifest text was generated from a Compose file. Errors then point at lines of
+    /// the Compose file.
     pub(crate) compose_origin: Option<dray_compose::Manifest>,
 }
 
 impl ManifestFile {
-    /// Whether the file appears to contain a `Secret` document, even if it isn't valid YAML. Errors never
-    /// quote lines of such a file.
+    /// Whether the file appears to contain a `Secret` document, even if it isn't valid YAML. Errors
+    /// never quote lines of such a file.
     pub(super) fn may_hold_secret(&self) -> bool {
         self.text
             .to_ascii_lowercase()

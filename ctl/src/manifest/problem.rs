@@ -1,9 +1,11 @@
 //! User-facing manifest errors, with file position, field path and source snippet.
 
+use std::fmt;
+
+use dray_api::tree::Position;
+
 use super::file::ManifestFile;
 use crate::output::escape::printable;
-use dray_api::tree::Position;
-use std::fmt;
 
 /// One parse or validation error in a manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,17 +21,30 @@ pub(crate) struct ManifestProblem {
 impl ManifestProblem {
     /// Creates a manifest error that concerns a whole file.
     pub(super) fn in_file(name: &str, problem: &str) -> ManifestProblem {
-        ManifestProblem { at: name.into(), field: String::new(), problem: problem.into(), snippet: None }
+        ManifestProblem {
+            at: name.into(),
+            field: String::new(),
+            problem: problem.into(),
+            snippet: None,
+        }
     }
 
-    /// Creates an error at a position in a Compose file. It doesn't quote the source line, because Compose
-    /// files often contain passwords.
-    pub(crate) fn in_compose(position: &dray_compose::SourceLocation, problem: &str) -> ManifestProblem {
+    /// Creates an error at a position in a Compose file. It doesn't quote the source line, because
+    /// Compose files often contain passwords.
+    pub(crate) fn in_compose(
+        position: &dray_compose::SourceLocation,
+        problem: &str,
+    ) -> ManifestProblem {
         let at = match position.line {
             0 => position.file.name.clone(),
             line => format!("{}:{line}:{}", position.file.name, position.column),
         };
-        ManifestProblem { at, field: position.field.clone(), problem: problem.into(), snippet: None }
+        ManifestProblem {
+            at,
+            field: position.field.clone(),
+            problem: problem.into(),
+            snippet: None,
+        }
     }
 
     /// Creates an error at a line and column of a manifest file.
@@ -65,8 +80,8 @@ impl fmt::Display for ManifestProblem {
     }
 }
 
-/// All errors in the manifests passed to one command. If there are any, the command changes nothing in the
-/// cluster.
+/// All errors in the manifests passed to one command. If there are any, the command changes nothing
+/// in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ManifestProblems(pub(crate) Vec<ManifestProblem>);
 
@@ -82,7 +97,9 @@ impl fmt::Display for ManifestProblems {
         match self.0.len() {
             0..=1 => Ok(()),
             count @ 2..=SHOWN => write!(f, "\n{count} problems; nothing was changed"),
-            count => write!(f, "\n{count} problems (showing the first {SHOWN}); nothing was changed"),
+            count => {
+                write!(f, "\n{count} problems (showing the first {SHOWN}); nothing was changed")
+            }
         }
     }
 }

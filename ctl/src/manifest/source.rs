@@ -1,11 +1,13 @@
 //! Finds the files passed with `-f` and reads at most [`TEXT_BYTES_MAX`] bytes of each.
 
-use super::file::ManifestFile;
-use super::problem::ManifestProblem;
-use dray_api::manifest::TEXT_BYTES_MAX;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+
+use dray_api::manifest::TEXT_BYTES_MAX;
+
+use super::file::ManifestFile;
+use super::problem::ManifestProblem;
 
 /// The argument of `-f` that means standard input.
 const STDIN: &str = "-";
@@ -41,16 +43,21 @@ fn paths(name: &str) -> Result<Vec<PathBuf>, ManifestProblem> {
     if !compose_files.is_empty() {
         return Ok(compose_files);
     }
-    let entries = std::fs::read_dir(path)
-        .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to list directory: {cause}")))?;
+    let entries = std::fs::read_dir(path).map_err(|cause| {
+        ManifestProblem::in_file(name, &format!("failed to list directory: {cause}"))
+    })?;
     let manifest = |path: &PathBuf| {
         let extension = path.extension().and_then(|extension| extension.to_str());
         path.is_file() && extension.is_some_and(|extension| EXTENSIONS.contains(&extension))
     };
-    let mut found: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(manifest).collect();
+    let mut found: Vec<PathBuf> =
+        entries.flatten().map(|entry| entry.path()).filter(manifest).collect();
     found.sort();
     if found.is_empty() {
-        return Err(ManifestProblem::in_file(name, "directory contains no *.yaml, *.yml or *.json files"));
+        return Err(ManifestProblem::in_file(
+            name,
+            "directory contains no *.yaml, *.yml or *.json files",
+        ));
     }
     Ok(found)
 }
@@ -60,7 +67,8 @@ fn read_file(path: &Path) -> Result<ManifestFile, ManifestProblem> {
     let text = if path.as_os_str() == STDIN {
         read_all(&name, io::stdin())?
     } else {
-        let unreadable = |cause| ManifestProblem::in_file(&name, &format!("failed to open file: {cause}"));
+        let unreadable =
+            |cause| ManifestProblem::in_file(&name, &format!("failed to open file: {cause}"));
         read_all(&name, File::open(path).map_err(unreadable)?)?
     };
     Ok(ManifestFile { name, text, compose_origin: None })
@@ -72,12 +80,16 @@ fn read_all(name: &str, from: impl Read) -> Result<String, ManifestProblem> {
         .read_to_end(&mut bytes)
         .map_err(|cause| ManifestProblem::in_file(name, &format!("failed to read: {cause}")))?;
     if bytes.len() > TEXT_BYTES_MAX {
-        let problem = format!("file exceeds the manifest size limit of {} MiB", TEXT_BYTES_MAX >> 20);
+        let problem =
+            format!("file exceeds the manifest size limit of {} MiB", TEXT_BYTES_MAX >> 20);
         return Err(ManifestProblem::in_file(name, &problem));
     }
     let text = String::from_utf8(bytes).map_err(|error| {
-        let line =
-            error.as_bytes()[..error.utf8_error().valid_up_to()].iter().filter(|b| **b == b'\n').count() + 1;
+        let line = error.as_bytes()[..error.utf8_error().valid_up_to()]
+            .iter()
+            .filter(|b| **b == b'\n')
+            .count()
+            + 1;
         ManifestProblem::in_file(&format!("{name}:{line}"), "invalid UTF-8")
     })?;
     // Some editors start a file with a byte order mark.

@@ -1,8 +1,10 @@
 //! Tests of finding and reading manifest files, and of how their errors are shown.
 
-use super::*;
-use dray_api::json::Json;
 use std::path::Path;
+
+use dray_api::json::Json;
+
+use super::*;
 
 const GOOD: &str = "\
 apiVersion: dray/v1
@@ -20,8 +22,8 @@ spec:
           limits: {cpu: 500m, memory: 64Mi}
 ";
 
-/// Writes `files` to a temporary directory and loads `arguments` from it. Paths in errors are relative to
-/// that directory.
+/// Writes `files` to a temporary directory and loads `arguments` from it. Paths in errors are
+/// relative to that directory.
 fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Manifest>, String> {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in files {
@@ -31,9 +33,12 @@ fn load_files(files: &[(&str, &str)], arguments: &[&str]) -> Result<Vec<Manifest
     }
     let arguments: Vec<String> =
         arguments.iter().map(|name| dir.path().join(name).display().to_string()).collect();
-    let shown =
-        |problems: ManifestProblems| problems.to_string().replace(&format!("{}/", dir.path().display()), "");
-    load(&arguments, &Default::default(), &Default::default()).map(|manifests| manifests.all).map_err(shown)
+    let shown = |problems: ManifestProblems| {
+        problems.to_string().replace(&format!("{}/", dir.path().display()), "")
+    };
+    load(&arguments, &Default::default(), &Default::default())
+        .map(|manifests| manifests.all)
+        .map_err(shown)
 }
 
 fn load_text(text: &str) -> Result<Vec<Manifest>, String> {
@@ -70,7 +75,8 @@ fn multi_document_file_keeps_order_and_line_numbers() {
     assert_eq!(names(&documents), ["redis", "web"]);
     let problem = load_text(&text.replace("name: web", "name: We_b")).err().unwrap();
     assert!(problem.starts_with("a.yaml:22:3: metadata.name: invalid name \"We_b\""), "{problem}");
-    let problem = load_text(&format!("{GOOD}---\n{}", second.replace("replicas", "replica"))).err().unwrap();
+    let problem =
+        load_text(&format!("{GOOD}---\n{}", second.replace("replicas", "replica"))).err().unwrap();
     assert!(problem.starts_with("a.yaml:21:3: spec.replica: unknown field"), "{problem}");
 }
 
@@ -78,7 +84,8 @@ fn multi_document_file_keeps_order_and_line_numbers() {
 fn reports_errors_from_all_files() {
     let bad = GOOD.replace("replicas: 1", "replicas: x").replace("name: redis", "name: web");
     let worse = GOOD.replace("redis:7", "\"\"").replace("name: redis", "name: Web");
-    let problem = load_files(&[("a.yaml", &bad), ("b.yml", GOOD), ("c.json", &worse)], &["."]).err().unwrap();
+    let problem =
+        load_files(&[("a.yaml", &bad), ("b.yml", GOOD), ("c.json", &worse)], &["."]).err().unwrap();
     let firsts: Vec<&str> =
         problem.lines().filter(|line| line.contains(": spec") || line.contains(": meta")).collect();
     assert_eq!(firsts.len(), 3, "{problem}");
@@ -87,7 +94,8 @@ fn reports_errors_from_all_files() {
 
 #[test]
 fn rejects_duplicate_workload_name() {
-    let problem = load_files(&[("a.yaml", GOOD), ("b.yaml", GOOD)], &["a.yaml", "b.yaml"]).err().unwrap();
+    let problem =
+        load_files(&[("a.yaml", GOOD), ("b.yaml", GOOD)], &["a.yaml", "b.yaml"]).err().unwrap();
     let expected = "b.yaml:4:3: metadata.name: \"redis\" is already defined at a.yaml:4";
     assert!(problem.starts_with(expected), "{problem}");
 }
@@ -98,7 +106,8 @@ fn directory_is_read_alphabetically() {
     let b = named("b");
     let a = named("a");
     let j = named("j");
-    let json = serde_json::to_string(&Json::of(load_text(&j).unwrap()[0].workload().unwrap())).unwrap();
+    let json =
+        serde_json::to_string(&Json::of(load_text(&j).unwrap()[0].workload().unwrap())).unwrap();
     let files = [
         ("2.yml", b.as_str()),
         ("1.yaml", a.as_str()),
@@ -160,7 +169,8 @@ fn own_namespace_overrides_the_context_but_must_agree_with_the_flag() {
     let own = GOOD.replace("name: redis\n", "name: redis\n  namespace: blog\n");
     let namespace = "apiVersion: dray/v1\nkind: Namespace\nmetadata: {name: blog}\n";
     std::fs::write(&path, [own.as_str(), GOOD, namespace].join("---\n")).unwrap();
-    let load_in = |connection| load(&[path.display().to_string()], &Default::default(), &connection);
+    let load_in =
+        |connection| load(&[path.display().to_string()], &Default::default(), &connection);
     let context = Connection { default_namespace: Some("shop".into()), ..Default::default() };
     assert_eq!(names(&load_in(context).unwrap().all), ["blog", "redis.blog", "redis.shop"]);
     let flag = Connection { namespace: Some("shop".into()), ..Default::default() };

@@ -1,14 +1,15 @@
 //! Display of backup schedules.
 
-use super::{ApiObject, Cells, KindInfo, ObjectKind};
-use crate::output::describe::{fields, section, timestamp_with_age};
-use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes, if_known, manifest_duration};
 use dray_api::Object as _;
 use dray_api::wait::READY;
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::backup_schedule_service_client::BackupScheduleServiceClient;
+
+use super::{ApiObject, Cells, KindInfo, ObjectKind};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::table::{pairs, plain};
+use crate::output::text::{age, bytes, if_known, manifest_duration};
 
 impl ApiObject for wire::BackupSchedule {
     fn info() -> KindInfo {
@@ -27,7 +28,8 @@ impl ApiObject for wire::BackupSchedule {
     fn cells(&self, now_ms: u64) -> Cells {
         let spec = self.spec.clone().unwrap_or_default();
         // The task that would lose the most.
-        let oldest_ms = tasks(self).iter().map(|task| task.last_success_at.ms()).min().unwrap_or_default();
+        let oldest_ms =
+            tasks(self).iter().map(|task| task.last_success_at.ms()).min().unwrap_or_default();
         let narrow = vec![
             self.name().into(),
             self.condition(READY).map(|ready| ready.reason.clone()).unwrap_or_default(),
@@ -48,7 +50,8 @@ impl ApiObject for wire::BackupSchedule {
 
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let spec = self.spec.clone().unwrap_or_default();
-        let ready = self.condition(READY).map(|ready| format!("{}: {}", ready.reason, ready.message));
+        let ready =
+            self.condition(READY).map(|ready| format!("{}: {}", ready.reason, ready.message));
         let head = fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),
@@ -65,7 +68,8 @@ impl ApiObject for wire::BackupSchedule {
             let taken = timestamp_with_age(one.last_success_at.ms(), now_ms);
             vec![one.task.clone(), taken, if_known(one.size_bytes, bytes), one.error.clone()]
         };
-        let table = plain(&["TASK", "LAST BACKUP", "SIZE", "ERROR"], tasks(self).iter().map(row).collect());
+        let table =
+            plain(&["TASK", "LAST BACKUP", "SIZE", "ERROR"], tasks(self).iter().map(row).collect());
         Ok(if tasks(self).is_empty() { head } else { head + &section("Backups", &table) })
     }
 }

@@ -1,5 +1,10 @@
 //! Display of checkpoints: point-in-time snapshots of a task's state.
 
+use dray_api::Object as _;
+use dray_proto::time::WireTime;
+use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
+use dray_proto::v1::{self as wire, CheckpointPhase};
+
 use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
 use crate::output::describe::{failure_log, fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
@@ -7,10 +12,6 @@ use crate::output::message_yaml;
 use crate::output::migration::reason;
 use crate::output::table::pairs;
 use crate::output::text::{age, bytes, if_known, micros};
-use dray_api::Object as _;
-use dray_proto::time::WireTime;
-use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
-use dray_proto::v1::{self as wire, CheckpointPhase};
 
 impl ApiObject for wire::Checkpoint {
     fn info() -> KindInfo {
@@ -56,7 +57,10 @@ impl ApiObject for wire::Checkpoint {
         let task_outcome = if self.leave_running { "left running" } else { "stopped" };
         let mut text = fields(&[
             ("Name", self.name().into()),
-            ("Task", format!("{} (revision {}, epoch {})", subject.task, subject.revision, self.epoch)),
+            (
+                "Task",
+                format!("{} (revision {}, epoch {})", subject.task, subject.revision, self.epoch),
+            ),
             ("Labels", pairs(&self.metadata().labels)),
             ("IP", subject.ip.clone()),
             ("Image", subject.image_digest.clone()),
@@ -84,7 +88,8 @@ impl ApiObject for wire::Checkpoint {
     }
 
     fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
-        kind == ObjectKind::Task && self.subject.as_ref().is_some_and(|subject| subject.task == name)
+        kind == ObjectKind::Task
+            && self.subject.as_ref().is_some_and(|subject| subject.task == name)
     }
 
     fn debug_priority(&self) -> DebugPriority {

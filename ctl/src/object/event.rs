@@ -1,12 +1,13 @@
 //! Display of cluster events: records of what happened to tasks, nodes and other API objects.
 
+use dray_api::Object as _;
+use dray_proto::time::WireTime;
+use dray_proto::v1 as wire;
+
 use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
 use crate::output::describe::fields;
 use crate::output::enum_name::{self, title};
 use crate::output::text::{age, rfc3339};
-use dray_api::Object as _;
-use dray_proto::time::WireTime;
-use dray_proto::v1 as wire;
 
 impl ApiObject for wire::Event {
     fn info() -> KindInfo {
@@ -51,7 +52,8 @@ impl ApiObject for wire::Event {
     }
 
     fn is_part_of(&self, kind: ObjectKind, name: &str) -> bool {
-        self.object.strip_prefix(kind.singular()).and_then(|rest| rest.strip_prefix('/')) == Some(name)
+        self.object.strip_prefix(kind.singular()).and_then(|rest| rest.strip_prefix('/'))
+            == Some(name)
     }
 
     fn texts_mut(&mut self) -> Vec<&mut String> {

@@ -1,12 +1,13 @@
 //! Display of container images.
 
-use super::{ApiObject, Cells, KindInfo, Namespacing};
-use crate::output::describe::{fields, timestamp_with_age};
-use crate::output::text::{age, bytes};
 use dray_api::Object as _;
 use dray_model::image::{name, normalized};
 use dray_proto::v1 as wire;
 use dray_proto::v1::image_service_client::ImageServiceClient;
+
+use super::{ApiObject, Cells, KindInfo, Namespacing};
+use crate::output::describe::{fields, timestamp_with_age};
+use crate::output::text::{age, bytes};
 
 impl ApiObject for wire::Image {
     fn info() -> KindInfo {

@@ -1,14 +1,16 @@
 //! Display of the ingress's hosts.
 
-use super::{ApiObject, Cells, KindInfo, Namespacing};
-use crate::output::describe::{fields, section};
-use crate::output::table::plain;
-use crate::output::text::if_known;
+use std::time::{Duration, UNIX_EPOCH};
+
 use dray_api::Object as _;
 use dray_api::wait::READY;
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
-use std::time::{Duration, UNIX_EPOCH};
+
+use super::{ApiObject, Cells, KindInfo, Namespacing};
+use crate::output::describe::{fields, section};
+use crate::output::table::plain;
+use crate::output::text::if_known;
 
 impl ApiObject for wire::Ingress {
     fn info() -> KindInfo {

@@ -1,12 +1,13 @@
 //! Display of pools of floating IPs.
 
+use dray_api::Object as _;
+use dray_proto::v1 as wire;
+use dray_proto::v1::ip_pool_service_client::IpPoolServiceClient;
+
 use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
 use crate::output::describe::{fields, section, timestamp_with_age};
 use crate::output::table::{pairs, plain};
 use crate::output::text::age;
-use dray_api::Object as _;
-use dray_proto::v1 as wire;
-use dray_proto::v1::ip_pool_service_client::IpPoolServiceClient;
 
 impl ApiObject for wire::IpPool {
     fn info() -> KindInfo {
@@ -52,7 +53,12 @@ impl ApiObject for wire::IpPool {
             ("Used", format!("{} of {}", status.tasks.len(), status.size)),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
-        let rows: Vec<_> = status.tasks.into_iter().map(|(address, task)| vec![address, task]).collect();
-        Ok(if rows.is_empty() { head } else { head + &section("In use", &plain(&["ADDRESS", "TASK"], rows)) })
+        let rows: Vec<_> =
+            status.tasks.into_iter().map(|(address, task)| vec![address, task]).collect();
+        Ok(if rows.is_empty() {
+            head
+        } else {
+            head + &section("In use", &plain(&["ADDRESS", "TASK"], rows))
+        })
     }
 }

@@ -1,17 +1,18 @@
 //! Display of live migrations of tasks between nodes.
 
+use dray_api::Object as _;
+use dray_proto::time::WireTime;
+use dray_proto::v1::{self as wire, MigrationPhase};
+
 use super::{ApiObject, Cells, DebugPriority, KindInfo, Namespacing, ObjectKind};
 use crate::output::describe::{failure_log, fields, section, timestamp_with_age};
 use crate::output::enum_name::{self, title};
 use crate::output::migration::{
-    format_params, format_progress, is_finished, is_in_postcopy, migration_stats, per_second, percent,
-    phases, reason, rounds, steps,
+    format_params, format_progress, is_finished, is_in_postcopy, migration_stats, per_second,
+    percent, phases, reason, rounds, steps,
 };
 use crate::output::table::plain;
 use crate::output::text::{age, bytes, if_known, micros, span};
-use dray_api::Object as _;
-use dray_proto::time::WireTime;
-use dray_proto::v1::{self as wire, MigrationPhase};
 
 impl ApiObject for wire::Migration {
     fn info() -> KindInfo {
@@ -31,7 +32,9 @@ impl ApiObject for wire::Migration {
                 "DURATION",
                 "AGE",
             ],
-            wide_columns: &["TRACKING", "DIRTY", "THROTTLE", "MEMORY", "GROUP", "EPOCH", "REASON", "FAILURE"],
+            wide_columns: &[
+                "TRACKING", "DIRTY", "THROTTLE", "MEMORY", "GROUP", "EPOCH", "REASON", "FAILURE",
+            ],
             related: &[ObjectKind::Event],
             max_listed: 10,
             delete: None,
@@ -83,17 +86,26 @@ impl ApiObject for wire::Migration {
             ("Phase", title(enum_name::of(self.phase()))),
             ("Reason", self.reason.clone()),
             ("Failure", reason(&self.failure).to_owned()),
-            ("Started", timestamp_with_age(self.history.first().map_or(0, |time| time.at.ms()), now_ms)),
+            (
+                "Started",
+                timestamp_with_age(self.history.first().map_or(0, |time| time.at.ms()), now_ms),
+            ),
             (
                 "Forced",
-                if self.forced { "yes: pre-copy did not converge in time".into() } else { String::new() },
+                if self.forced {
+                    "yes: pre-copy did not converge in time".into()
+                } else {
+                    String::new()
+                },
             ),
             ("Parameters", self.params.as_ref().map(format_params).unwrap_or_default()),
             ("Progress", current_progress(self)),
             ("Statistics", migration_stats(self)),
         ]);
         text.push_str(&section("Phases", &phases(self)));
-        for (heading, rows) in [("Rounds", rounds(self)), ("Sent", totals(self)), ("Steps", steps(self))] {
+        for (heading, rows) in
+            [("Rounds", rounds(self)), ("Sent", totals(self)), ("Steps", steps(self))]
+        {
             if !rows.is_empty() {
                 text.push_str(&section(heading, &rows));
             }
@@ -118,7 +130,8 @@ impl ApiObject for wire::Migration {
     }
 }
 
-/// Formats a migration's freeze time. During pre-copy, shows the current estimate with a `~` prefix.
+/// Formats a migration's freeze time. During pre-copy, shows the current estimate with a `~`
+/// prefix.
 fn freeze(migration: &wire::Migration) -> String {
     let estimated = migration.progress.unwrap_or_default().estimated_freeze.us();
     match (migration.freeze.us(), estimated) {
@@ -145,8 +158,8 @@ fn current_progress(migration: &wire::Migration) -> String {
     }
 }
 
-/// Renders a table of the bytes that a migration sent (memory, files, checkpoint), or an empty string if it
-/// sent nothing.
+/// Renders a table of the bytes that a migration sent (memory, files, checkpoint), or an empty
+/// string if it sent nothing.
 fn totals(migration: &wire::Migration) -> String {
     let sent = migration.sent.unwrap_or_default();
     let kinds = [
@@ -158,14 +171,19 @@ fn totals(migration: &wire::Migration) -> String {
     if migration.bytes == 0 {
         return String::new();
     }
-    plain(&["KIND", "BYTES"], kinds.map(|(kind, amount)| vec![kind.to_owned(), bytes(amount)]).to_vec())
+    plain(
+        &["KIND", "BYTES"],
+        kinds.map(|(kind, amount)| vec![kind.to_owned(), bytes(amount)]).to_vec(),
+    )
 }
 
-/// Formats a migration's duration: from its request until the task resumed or the migration was aborted, or
-/// until now if neither has happened.
+/// Formats a migration's duration: from its request until the task resumed or the migration was
+/// aborted, or until now if neither has happened.
 fn elapsed(migration: &wire::Migration, now_ms: u64) -> String {
     let began_ms = migration.history.first().map_or(0, |time| time.at.ms());
-    let end = |phase| migration.history.iter().find(|time| time.phase() == phase).map(|time| time.at.ms());
+    let end = |phase| {
+        migration.history.iter().find(|time| time.phase() == phase).map(|time| time.at.ms())
+    };
     let ended_ms = end(MigrationPhase::Resumed).or(end(MigrationPhase::Aborted));
     span(ended_ms.unwrap_or(now_ms).saturating_sub(began_ms))
 }

@@ -1,15 +1,16 @@
 //! Display of namespaces: groups of workloads, volumes, secrets and configs, with optional quotas.
 
-use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind, cpu};
-use crate::output::describe::{fields, section, timestamp_with_age};
-use crate::output::table::pairs;
-use crate::output::text::age;
-use crate::output::yaml;
 use dray_api::Object as _;
 use dray_api::json::Json;
 use dray_model::MemoryBytes;
 use dray_proto::v1 as wire;
 use dray_proto::v1::namespace_service_client::NamespaceServiceClient;
+
+use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind, cpu};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::table::pairs;
+use crate::output::text::age;
+use crate::output::yaml;
 
 impl ApiObject for wire::Namespace {
     fn info() -> KindInfo {
@@ -30,7 +31,8 @@ impl ApiObject for wire::Namespace {
     fn cells(&self, now_ms: u64) -> Cells {
         let [cpu, memory, disk] = usage(self);
         let (state, workloads) = summary(self);
-        let age = if self.created_ms() == 0 { String::new() } else { age(self.created_ms(), now_ms) };
+        let age =
+            if self.created_ms() == 0 { String::new() } else { age(self.created_ms(), now_ms) };
         (
             vec![self.name().into(), state, workloads, cpu, memory, disk, age],
             footprint(self).into_iter().chain([pairs(&self.metadata().labels)]).collect(),
@@ -55,7 +57,11 @@ impl ApiObject for wire::Namespace {
             ("Artifacts", artifacts),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]);
-        Ok(summary + &section("Spec", &yaml(&Json::of(&self.spec.clone().unwrap_or_default()).for_people())?))
+        Ok(summary
+            + &section(
+                "Spec",
+                &yaml(&Json::of(&self.spec.clone().unwrap_or_default()).for_people())?,
+            ))
     }
 }
 
@@ -67,14 +73,19 @@ fn summary(namespace: &wire::Namespace) -> (String, String) {
 
 /// Formats CPU, memory and disk as `REQUESTED/QUOTA`, or as `REQUESTED` if there is no quota.
 fn usage(namespace: &wire::Namespace) -> [String; 3] {
-    let requested = namespace.status.as_ref().and_then(|status| status.requested).unwrap_or_default();
+    let requested =
+        namespace.status.as_ref().and_then(|status| status.requested).unwrap_or_default();
     let quota = namespace.spec.clone().and_then(|spec| spec.quota).unwrap_or_default();
     [
         (cpu(requested.cpu_millis), quota.cpu),
         (MemoryBytes(requested.memory_bytes).to_string(), quota.memory),
         (MemoryBytes(requested.disk_bytes).to_string(), quota.disk),
     ]
-    .map(|(requested, limit)| if limit.is_empty() { requested } else { format!("{requested}/{limit}") })
+    .map(
+        |(requested, limit)| {
+            if limit.is_empty() { requested } else { format!("{requested}/{limit}") }
+        },
+    )
 }
 
 /// Formats the tasks, objects, stored bytes and artifacts as `USED/LIMIT`.
@@ -84,7 +95,11 @@ fn footprint(namespace: &wire::Namespace) -> [String; 4] {
     [
         format!("{}/{}", status.tasks, policy.max_tasks()),
         format!("{}/{}", status.objects, policy.max_objects()),
-        format!("{}/{}", MemoryBytes(status.stored_bytes.next_multiple_of(1024)), policy.max_stored_size),
+        format!(
+            "{}/{}",
+            MemoryBytes(status.stored_bytes.next_multiple_of(1024)),
+            policy.max_stored_size
+        ),
         format!(
             "{}/{}",
             MemoryBytes(status.artifact_bytes.next_multiple_of(1 << 20)),

@@ -1,15 +1,16 @@
 //! Display of nodes: the machines that run tasks.
 
-use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
-use crate::output::describe::{fields, section, timestamp_with_age};
-use crate::output::enum_name::{self, title};
-use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes, cpu_cores, share};
 use dray_api::Object as _;
 use dray_model::node_probe::PROBE_FAILED;
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::node_service_client::NodeServiceClient;
+
+use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::enum_name::{self, title};
+use crate::output::table::{pairs, plain};
+use crate::output::text::{age, bytes, cpu_cores, share};
 
 impl ApiObject for wire::Node {
     fn info() -> KindInfo {
@@ -85,20 +86,29 @@ impl ApiObject for wire::Node {
             ("Cgroups", about.cgroup),
             ("Agent", about.agent_version),
         ]);
-        let row =
-            |name: &str, measured: Option<u64>, reserved: u64, capacity: u64, text: fn(u64) -> String| {
-                let free = capacity.saturating_sub(reserved);
-                vec![
-                    name.to_owned(),
-                    measured.map_or("-".into(), text),
-                    text(reserved),
-                    text(capacity),
-                    text(free),
-                ]
-            };
+        let row = |name: &str,
+                   measured: Option<u64>,
+                   reserved: u64,
+                   capacity: u64,
+                   text: fn(u64) -> String| {
+            let free = capacity.saturating_sub(reserved);
+            vec![
+                name.to_owned(),
+                measured.map_or("-".into(), text),
+                text(reserved),
+                text(capacity),
+                text(free),
+            ]
+        };
         let number = |n: u64| n.to_string();
         let mut rows = vec![
-            row("cpu", self.used.map(|used| used.cpu_millis), reserved.cpu_millis, capacity.cpu_millis, cpu),
+            row(
+                "cpu",
+                self.used.map(|used| used.cpu_millis),
+                reserved.cpu_millis,
+                capacity.cpu_millis,
+                cpu,
+            ),
             row(
                 "memory",
                 self.used.map(|used| used.memory_bytes),
@@ -111,9 +121,15 @@ impl ApiObject for wire::Node {
         ];
         let reserved = |name: &str| self.counted_reserved.get(name).copied().unwrap_or(0);
         rows.extend(
-            about.counted.iter().map(|(name, offered)| row(name, None, reserved(name), *offered, number)),
+            about
+                .counted
+                .iter()
+                .map(|(name, offered)| row(name, None, reserved(name), *offered, number)),
         );
-        text.push_str(&section("Resources", &plain(&["", "USED", "RESERVED", "CAPACITY", "FREE"], rows)));
+        text.push_str(&section(
+            "Resources",
+            &plain(&["", "USED", "RESERVED", "CAPACITY", "FREE"], rows),
+        ));
         let failing: Vec<_> =
             failing_probes(self).map(|one| vec![one.r#type.clone(), one.message.clone()]).collect();
         if !failing.is_empty() {
@@ -130,7 +146,8 @@ pub(crate) fn failing_probes(node: &wire::Node) -> impl Iterator<Item = &wire::C
 
 /// Formats a node's status in kubectl's style, such as `Ready,Cordoned`.
 fn status(node: &wire::Node) -> String {
-    let mut status = if node.silent { "Silent".into() } else { title(enum_name::of(node.liveness())) };
+    let mut status =
+        if node.silent { "Silent".into() } else { title(enum_name::of(node.liveness())) };
     let failing: Vec<_> = failing_probes(node).map(|one| format!("{}Failed", one.r#type)).collect();
     if !failing.is_empty() {
         status = format!("{},{}", status.replace("Ready", "NotReady"), failing.join(","));

@@ -1,14 +1,15 @@
 //! Display of secrets and configs. Their values are never shown.
 
-use super::{ApiObject, Cells, KindInfo, Object, ObjectKind};
-use crate::output::describe::{fields, timestamp_with_age};
-use crate::output::text::age;
 use dray_api::Object as _;
 use dray_model::secret::SecretKind;
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::config_service_client::ConfigServiceClient;
 use dray_proto::v1::secret_service_client::SecretServiceClient;
+
+use super::{ApiObject, Cells, KindInfo, Object, ObjectKind};
+use crate::output::describe::{fields, timestamp_with_age};
+use crate::output::text::age;
 
 impl ObjectKind {
     /// Maps a secret kind (secret or config) to the corresponding API object kind.
@@ -21,9 +22,8 @@ impl Object {
     /// Returns the keys and users if this API object is a secret or config.
     pub(crate) fn as_secret(&self) -> Option<&wire::SecretStatus> {
         match self {
-            Object::Secret(wire::Secret { status, .. }) | Object::Config(wire::Config { status, .. }) => {
-                status.as_ref()
-            }
+            Object::Secret(wire::Secret { status, .. })
+            | Object::Config(wire::Config { status, .. }) => status.as_ref(),
             _ => None,
         }
     }
@@ -71,7 +71,12 @@ impl ApiObject for wire::Config {
 fn cells(metadata: &wire::Metadata, status: wire::SecretStatus, now_ms: u64) -> Cells {
     let wire::SecretStatus { keys, used_by, changed_at, .. } = status;
     (
-        vec![metadata.name.clone(), keys.join(","), used_by.join(","), age(changed_at.ms(), now_ms)],
+        vec![
+            metadata.name.clone(),
+            keys.join(","),
+            used_by.join(","),
+            age(changed_at.ms(), now_ms),
+        ],
         vec![age(metadata.created_at.ms(), now_ms)],
     )
 }

@@ -1,4 +1,5 @@
-//! Parses the command-line arguments that select API objects by kind and name, such as `task/redis-0`.
+//! Parses the command-line arguments that select API objects by kind and name, such as
+//! `task/redis-0`.
 
 use super::ObjectKind;
 use crate::error::{UsageError, bail_usage};
@@ -11,15 +12,21 @@ const KUBERNETES_ALIASES: [(&str, ObjectKind); 4] = [
     ("configmap configmaps cm", ObjectKind::Config),
 ];
 
-/// Kubernetes resource names that are rejected with a hint. They aren't aliases, because `delete service web`
-/// must not delete a workload.
+/// Kubernetes resource names that are rejected with a hint. They aren't aliases, because
+/// `delete service web` must not delete a workload.
 const KUBERNETES_HINTS: [(&str, &str); 3] = [
-    ("service services svc endpoints ep", "every workload has a service IP; see `get workloads -o wide`"),
+    (
+        "service services svc endpoints ep",
+        "every workload has a service IP; see `get workloads -o wide`",
+    ),
     (
         "job jobs cronjob cronjobs cj daemonset daemonsets ds replicaset replicasets rs",
         "these are types of workloads; see `get workloads`",
     ),
-    ("quota quotas resourcequota resourcequotas", "a quota is part of a namespace; see `get namespaces`"),
+    (
+        "quota quotas resourcequota resourcequotas",
+        "a quota is part of a namespace; see `get namespaces`",
+    ),
 ];
 
 /// Finds the row of a table whose space-separated names include `word`, ignoring case.
@@ -38,11 +45,13 @@ impl std::str::FromStr for ObjectKind {
         }
         // The variant's name is the `kind` of a manifest.
         let is_named = |kind: &ObjectKind| {
-            kind.info().names.contains(&lower.as_str()) || format!("{kind:?}").eq_ignore_ascii_case(text)
+            kind.info().names.contains(&lower.as_str())
+                || format!("{kind:?}").eq_ignore_ascii_case(text)
         };
         let own = ObjectKind::ALL.iter().copied().find(is_named);
-        let unknown =
-            || UsageError(format!("unknown resource type {text:?}; valid types: {}", known_kinds()));
+        let unknown = || {
+            UsageError(format!("unknown resource type {text:?}; valid types: {}", known_kinds()))
+        };
         lookup(&KUBERNETES_ALIASES, text).or(own).ok_or_else(unknown)
     }
 }
@@ -57,7 +66,10 @@ pub(crate) struct ObjectSelection {
 
 impl ObjectSelection {
     fn in_namespace(kind: ObjectKind, names: &[String], namespace: &str) -> ObjectSelection {
-        ObjectSelection { kind, names: names.iter().map(|name| kind.qualify(name, namespace)).collect() }
+        ObjectSelection {
+            kind,
+            names: names.iter().map(|name| kind.qualify(name, namespace)).collect(),
+        }
     }
 
     /// Parses `KIND [NAME...]` or `KIND/NAME...`, where the names are relative to `namespace`.
@@ -73,30 +85,33 @@ impl ObjectSelection {
             Some((other, name)) if other.parse::<ObjectKind>()? == kind && !name.is_empty() => {
                 Ok(kind.qualify(name, namespace))
             }
-            Some(_) | None => {
-                Err(UsageError(format!("invalid argument {word:?}: expected {}/NAME", kind.singular())))
-            }
+            Some(_) | None => Err(UsageError(format!(
+                "invalid argument {word:?}: expected {}/NAME",
+                kind.singular()
+            ))),
         });
         Ok(ObjectSelection { kind, names: names.collect::<Result<_, _>>()? })
     }
 
-    /// Parses API object names from the command line, using `kind` if none is given: with workloads as the
-    /// default, `redis` means `workload redis`. A lone short kind name is treated as an object name: `t`
-    /// means `workload t`. A lone full kind name is an error, so that `secret $UNSET` doesn't mean
-    /// `workload secret`.
+    /// Parses API object names from the command line, using `kind` if none is given: with workloads
+    /// as the default, `redis` means `workload redis`. A lone short kind name is treated as an
+    /// object name: `t` means `workload t`. A lone full kind name is an error, so that
+    /// `secret $UNSET` doesn't mean `workload secret`.
     pub(crate) fn parse_with_default_kind(
         kind: ObjectKind,
         args: &[String],
         namespace: &str,
     ) -> Result<ObjectSelection, UsageError> {
         let is_kind = |word: &String| {
-            word.parse::<ObjectKind>()
-                .is_ok_and(|parsed| args.len() > 1 || parsed.info().names[..2].contains(&word.as_str()))
+            word.parse::<ObjectKind>().is_ok_and(|parsed| {
+                args.len() > 1 || parsed.info().names[..2].contains(&word.as_str())
+            })
         };
         // `service web` is two workloads only if it is written as `workload service web`.
         let is_foreign_kind = |word| args.len() > 1 && lookup(&KUBERNETES_HINTS, word).is_some();
-        let has_kind =
-            args.first().is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
+        let has_kind = args
+            .first()
+            .is_some_and(|first| first.contains('/') || is_kind(first) || is_foreign_kind(first));
         if has_kind {
             ObjectSelection::parse_named(args, namespace)
         } else {
@@ -105,7 +120,10 @@ impl ObjectSelection {
     }
 
     /// Like [`ObjectSelection::parse`], but requires at least one name.
-    pub(crate) fn parse_named(args: &[String], namespace: &str) -> Result<ObjectSelection, UsageError> {
+    pub(crate) fn parse_named(
+        args: &[String],
+        namespace: &str,
+    ) -> Result<ObjectSelection, UsageError> {
         let target = ObjectSelection::parse(args, namespace)?;
         if target.names.is_empty() {
             bail_usage!("{0} name is required: `{0} NAME`", target.kind.singular());
@@ -169,7 +187,11 @@ mod tests {
             ("task/redis-0 node/x", "expected task/NAME"),
             ("task/ x", "expected task/NAME"),
         ] {
-            assert!(parse_line(line).unwrap_err().contains(problem), "{line}: {:?}", parse_line(line));
+            assert!(
+                parse_line(line).unwrap_err().contains(problem),
+                "{line}: {:?}",
+                parse_line(line)
+            );
         }
     }
 
@@ -185,13 +207,18 @@ mod tests {
         ] {
             let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
             let target =
-                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "default").unwrap();
+                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "default")
+                    .unwrap();
             assert_eq!((target.kind, target.names.join(",").as_str()), (kind, names), "{line}");
         }
         for word in ["workload", "secret", "nodes"] {
             assert!(
-                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &[word.to_owned()], "default")
-                    .is_err(),
+                ObjectSelection::parse_with_default_kind(
+                    ObjectKind::Workload,
+                    &[word.to_owned()],
+                    "default"
+                )
+                .is_err(),
                 "a kind without a name must be rejected"
             );
         }
@@ -210,7 +237,8 @@ mod tests {
         ] {
             let words: Vec<_> = line.split(' ').map(String::from).collect();
             let target =
-                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "shop").unwrap();
+                ObjectSelection::parse_with_default_kind(ObjectKind::Workload, &words, "shop")
+                    .unwrap();
             assert_eq!(target.names.join(","), names);
         }
     }
@@ -230,6 +258,9 @@ mod tests {
                 .map(|found| found.names.len())
                 .ok()
         };
-        assert_eq!(["service web", "service", "workload service web"].map(parse), [None, Some(1), Some(2)]);
+        assert_eq!(
+            ["service web", "service", "workload service web"].map(parse),
+            [None, Some(1), Some(2)]
+        );
     }
 }

@@ -1,15 +1,16 @@
 //! Display of tasks: the replicas of workloads.
 
-use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
-use crate::output::describe::{fields, section, timestamp_with_age};
-use crate::output::enum_name::{self, title};
-use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes};
 use dray_api::Object as _;
 use dray_client::{CallError, Client, Selection};
 use dray_model::image::name;
 use dray_proto::time::WireTime;
 use dray_proto::v1::{self as wire, TaskPhase, TransferPhase};
+
+use super::{ApiObject, Cells, DebugPriority, KindInfo, ObjectKind};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::enum_name::{self, title};
+use crate::output::table::{pairs, plain};
+use crate::output::text::{age, bytes};
 
 const MIGRATABLE: &str = "Migratable";
 
@@ -19,7 +20,12 @@ impl ApiObject for wire::Task {
             names: ["task", "tasks", "t"],
             columns: &["NAME", "STATUS", "RESTARTS", "NODE", "IP", "MIGRATABLE", "AGE"],
             wide_columns: &["REVISION", "EPOCH", "IMAGE", "MESSAGE"],
-            related: &[ObjectKind::Volume, ObjectKind::Migration, ObjectKind::Checkpoint, ObjectKind::Event],
+            related: &[
+                ObjectKind::Volume,
+                ObjectKind::Migration,
+                ObjectKind::Checkpoint,
+                ObjectKind::Event,
+            ],
             max_listed: usize::MAX,
             delete: None,
         }
@@ -54,11 +60,18 @@ impl ApiObject for wire::Task {
                 format!("{} is not responding; the task may be frozen", self.node)
             }
             TaskPhase::BackOff | TaskPhase::Failed if self.retry_at.ms() > now_ms => {
-                format!("{}; retrying in {}s", self.message, (self.retry_at.ms() - now_ms).div_ceil(1000))
+                format!(
+                    "{}; retrying in {}s",
+                    self.message,
+                    (self.retry_at.ms() - now_ms).div_ceil(1000)
+                )
             }
             TaskPhase::Running if self.message.is_empty() => {
-                let blocked = self.condition(MIGRATABLE).filter(|condition| condition.reason == "Blocked");
-                blocked.map(|blocked| format!("can't migrate: {}", blocked.message)).unwrap_or_default()
+                let blocked =
+                    self.condition(MIGRATABLE).filter(|condition| condition.reason == "Blocked");
+                blocked
+                    .map(|blocked| format!("can't migrate: {}", blocked.message))
+                    .unwrap_or_default()
             }
             _ => self.message.clone(),
         }
@@ -81,7 +94,11 @@ impl ApiObject for wire::Task {
             ("MAC", self.mac.clone()),
             (
                 "Migratable",
-                if self.phase() == TaskPhase::Running { migratable(self).into() } else { String::new() },
+                if self.phase() == TaskPhase::Running {
+                    migratable(self).into()
+                } else {
+                    String::new()
+                },
             ),
             ("Epoch", self.epoch.to_string()),
             ("Restarts", self.restarts.to_string()),
@@ -104,11 +121,14 @@ impl ApiObject for wire::Task {
     fn debug_priority(&self) -> DebugPriority {
         let badly = self.last_exit.is_some_and(|exit| exit.code != 0);
         match self.phase() {
-            TaskPhase::Failed | TaskPhase::BackOff | TaskPhase::Unknown | TaskPhase::Unspecified => {
-                DebugPriority::Failed
-            }
+            TaskPhase::Failed
+            | TaskPhase::BackOff
+            | TaskPhase::Unknown
+            | TaskPhase::Unspecified => DebugPriority::Failed,
             TaskPhase::Exited if badly => DebugPriority::Failed,
-            TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Stopping => DebugPriority::InProgress,
+            TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Stopping => {
+                DebugPriority::InProgress
+            }
             TaskPhase::Running if !self.ready => DebugPriority::InProgress,
             TaskPhase::Running => DebugPriority::Running,
             TaskPhase::Exited | TaskPhase::Stopped => DebugPriority::Settled,
@@ -146,7 +166,8 @@ fn containers(task: &wire::Task, now_ms: u64) -> String {
     }
     let row = |container: &wire::ContainerStatus| {
         let init = if container.init { " (init)" } else { "" };
-        let unready = if container.running && !container.ready && !container.init { ",unready" } else { "" };
+        let unready =
+            if container.running && !container.ready && !container.init { ",unready" } else { "" };
         let exit = container.last_exit.map_or("-".into(), |exit| exit_text(&exit, now_ms));
         vec![
             container.name.clone() + init,
@@ -157,7 +178,10 @@ fn containers(task: &wire::Task, now_ms: u64) -> String {
     };
     section(
         "Containers",
-        &plain(&["NAME", "STATUS", "IMAGE", "LAST EXIT"], task.containers.iter().map(row).collect()),
+        &plain(
+            &["NAME", "STATUS", "IMAGE", "LAST EXIT"],
+            task.containers.iter().map(row).collect(),
+        ),
     )
 }
 
@@ -183,7 +207,8 @@ pub(crate) fn status(task: &wire::Task) -> String {
             (false, false) => {}
         }
     }
-    if let Some(init) = task.containers.iter().find(|container| container.init && container.running) {
+    if let Some(init) = task.containers.iter().find(|container| container.init && container.running)
+    {
         status.push_str(&format!(",init({})", init.name));
     }
     if let Some(wire::ImageProgress { done_bytes, total_bytes }) = task.pulling {
@@ -207,26 +232,32 @@ pub(crate) fn status(task: &wire::Task) -> String {
     match &task.last_exit {
         Some(exit) if ended && exit.oom_killed => status.push_str("(out of memory)"),
         // A bare number could be mistaken for a retry count.
-        Some(exit) if task.phase() == TaskPhase::BackOff => status.push_str(&format!("(exit={})", exit.code)),
+        Some(exit) if task.phase() == TaskPhase::BackOff => {
+            status.push_str(&format!("(exit={})", exit.code))
+        }
         Some(exit) if ended => status.push_str(&format!("({})", exit.code)),
         Some(_) | None => {}
     }
     status
 }
 
-/// Formats a task's status as a progress message: `task/web-0 is Pending: no node has enough memory`.
+/// Formats a task's status as a progress message: `task/web-0 is Pending: no node has enough
+/// memory`.
 pub(crate) fn status_message(task: &wire::Task) -> String {
     let why = if task.message.is_empty() { String::new() } else { format!(": {}", task.message) };
     format!("task/{} is {}{why}", task.name(), status(task))
 }
 
 /// Lists the tasks of a workload.
-pub(crate) async fn tasks_of(client: &Client, workload: &str) -> Result<Vec<wire::Task>, CallError> {
+pub(crate) async fn tasks_of(
+    client: &Client,
+    workload: &str,
+) -> Result<Vec<wire::Task>, CallError> {
     client.list(&Selection::filter(format!("workload={workload}"))).await
 }
 
-/// Whether a task's processes are currently executing as far as the cluster knows: not paused, frozen or on a
-/// node that has missed heartbeats.
+/// Whether a task's processes are currently executing as far as the cluster knows: not paused,
+/// frozen or on a node that has missed heartbeats.
 pub(crate) fn is_running(task: &wire::Task) -> bool {
     task.phase() == TaskPhase::Running
         && !task.paused

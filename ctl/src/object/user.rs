@@ -1,13 +1,14 @@
 //! Display of users and their tokens.
 
-use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
-use crate::output::describe::{fields, section, timestamp_with_age};
-use crate::output::table::{pairs, plain};
-use crate::output::text::{age, rfc3339};
 use dray_api::Object as _;
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::user_service_client::UserServiceClient;
+
+use super::{ApiObject, Cells, KindInfo, Namespacing, ObjectKind};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::table::{pairs, plain};
+use crate::output::text::{age, rfc3339};
 
 pub(crate) const TOKEN_COLUMNS: &[&str] = &["ID", "AGE", "EXPIRES", "DESCRIPTION"];
 
@@ -31,7 +32,13 @@ impl ApiObject for wire::User {
         let valid = tokens(self).iter().filter(|token| token.expires_at.ms() > now_ms).count();
         let (roles, certificate) = summary(self);
         (
-            vec![self.name().into(), roles, valid.to_string(), certificate, age(self.created_ms(), now_ms)],
+            vec![
+                self.name().into(),
+                roles,
+                valid.to_string(),
+                certificate,
+                age(self.created_ms(), now_ms),
+            ],
             vec![pairs(&self.metadata().labels)],
         )
     }
@@ -39,8 +46,11 @@ impl ApiObject for wire::User {
     fn describe(&self, now_ms: u64) -> anyhow::Result<String> {
         let (roles, certificate) = summary(self);
         let rows: Vec<_> = tokens(self).iter().map(|token| token_cells(token, now_ms)).collect();
-        let tokens =
-            if rows.is_empty() { String::new() } else { section("Tokens", &plain(TOKEN_COLUMNS, rows)) };
+        let tokens = if rows.is_empty() {
+            String::new()
+        } else {
+            section("Tokens", &plain(TOKEN_COLUMNS, rows))
+        };
         Ok(fields(&[
             ("Name", self.name().into()),
             ("Labels", pairs(&self.metadata().labels)),

@@ -1,14 +1,15 @@
 //! Display of volumes: the persistent storage of tasks.
 
-use super::{ApiObject, Cells, KindInfo, ObjectKind};
-use crate::output::describe::{fields, timestamp_with_age};
-use crate::output::text::{age, bytes};
 use dray_api::Object as _;
 use dray_model::ids::TaskId;
 use dray_model::{MemoryBytes, namespace};
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::volume_service_client::VolumeServiceClient;
+
+use super::{ApiObject, Cells, KindInfo, ObjectKind};
+use crate::output::describe::{fields, timestamp_with_age};
+use crate::output::text::{age, bytes};
 
 impl ApiObject for wire::Volume {
     fn info() -> KindInfo {
@@ -26,8 +27,12 @@ impl ApiObject for wire::Volume {
         let narrow = vec![
             self.name().into(),
             size(self),
-            self.usage.map(|usage| used(usage.used_bytes, usage.free_bytes, bytes)).unwrap_or_default(),
-            self.usage.map(|usage| percent(usage.used_inodes, usage.free_inodes)).unwrap_or_default(),
+            self.usage
+                .map(|usage| used(usage.used_bytes, usage.free_bytes, bytes))
+                .unwrap_or_default(),
+            self.usage
+                .map(|usage| percent(usage.used_inodes, usage.free_inodes))
+                .unwrap_or_default(),
             self.node.clone(),
             self.task.clone(),
             replica_summary(self, now_ms),
@@ -42,7 +47,8 @@ impl ApiObject for wire::Volume {
             task => task.to_owned(),
         };
         let space = self.usage.map(|usage| used(usage.used_bytes, usage.free_bytes, bytes));
-        let inodes = self.usage.map(|usage| used(usage.used_inodes, usage.free_inodes, |n| n.to_string()));
+        let inodes =
+            self.usage.map(|usage| used(usage.used_inodes, usage.free_inodes, |n| n.to_string()));
         Ok(fields(&[
             ("Name", self.name().into()),
             ("Size", size(self)),
@@ -58,7 +64,11 @@ impl ApiObject for wire::Volume {
             ("Replication error", self.replication_error.clone()),
             (
                 "Bases",
-                self.bases.iter().map(|base| base_summary(base, now_ms)).collect::<Vec<_>>().join("; "),
+                self.bases
+                    .iter()
+                    .map(|base| base_summary(base, now_ms))
+                    .collect::<Vec<_>>()
+                    .join("; "),
             ),
             ("Created", timestamp_with_age(self.created_ms(), now_ms)),
         ]))
@@ -69,7 +79,9 @@ impl ApiObject for wire::Volume {
         match kind {
             ObjectKind::Task => task == name,
             ObjectKind::Node => self.node == name,
-            ObjectKind::Workload => task.parse::<TaskId>().is_ok_and(|task| task.workload.as_str() == name),
+            ObjectKind::Workload => {
+                task.parse::<TaskId>().is_ok_and(|task| task.workload.as_str() == name)
+            }
             ObjectKind::Namespace => namespace::of(task) == name,
             _ => false,
         }
@@ -101,10 +113,11 @@ fn replica_summary(volume: &wire::Volume, now_ms: u64) -> String {
         (node, _) if replica.in_sync => format!("{node}, in sync"),
         (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
     });
-    let retired = volume.retired_replica.as_ref().map(|replica| match (&replica.node, replica.at.ms()) {
-        (node, 0) => format!("{node}, missing"),
-        (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
-    });
+    let retired =
+        volume.retired_replica.as_ref().map(|replica| match (&replica.node, replica.at.ms()) {
+            (node, 0) => format!("{node}, missing"),
+            (node, ms) => format!("{node}, {} old", age(ms, now_ms)),
+        });
     let replicas = current.into_iter().chain(retired).collect::<Vec<_>>().join("; ");
     match (volume.replication_error.is_empty(), replicas.is_empty()) {
         (true, _) => replicas,

@@ -1,17 +1,19 @@
 //! Display of workloads: container templates with a replica count and policies.
 
-use super::{ApiObject, Cells, KindInfo, ObjectKind, cpu};
-use crate::output::describe::{fields, section, timestamp_with_age};
-use crate::output::table::{pairs, plain};
-use crate::output::text::{age, bytes, if_known, rfc3339, span};
-use crate::output::{enum_name, message_yaml};
+use std::str::FromStr;
+use std::sync::LazyLock;
+
 use dray_api::Object as _;
 use dray_model::{CpuMillis, MemoryBytes, namespace};
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::workload_service_client::WorkloadServiceClient;
-use std::str::FromStr;
-use std::sync::LazyLock;
+
+use super::{ApiObject, Cells, KindInfo, ObjectKind, cpu};
+use crate::output::describe::{fields, section, timestamp_with_age};
+use crate::output::table::{pairs, plain};
+use crate::output::text::{age, bytes, if_known, rfc3339, span};
+use crate::output::{enum_name, message_yaml};
 
 impl ApiObject for wire::Workload {
     fn info() -> KindInfo {
@@ -21,7 +23,10 @@ impl ApiObject for wire::Workload {
             wide_columns: &["SERVICE IP", "PORTS", "IMAGE", "CPU", "MEMORY", "LABELS"],
             related: &[ObjectKind::Task, ObjectKind::Volume, ObjectKind::Event],
             max_listed: usize::MAX,
-            delete: deletion!(WorkloadServiceClient::delete_workload(DeleteWorkloadRequest, volumes)),
+            delete: deletion!(WorkloadServiceClient::delete_workload(
+                DeleteWorkloadRequest,
+                volumes
+            )),
         }
     }
 
@@ -48,13 +53,16 @@ impl ApiObject for wire::Workload {
             status.revision.to_string(),
             age(self.created_ms(), now_ms),
         ];
-        let cpu =
-            requested(&spec, |asked| &asked.cpu, |CpuMillis(millis)| millis).map(cpu).unwrap_or_default();
-        let memory =
-            requested(&spec, |asked| &asked.memory, |MemoryBytes(size)| size).map(bytes).unwrap_or_default();
+        let cpu = requested(&spec, |asked| &asked.cpu, |CpuMillis(millis)| millis)
+            .map(cpu)
+            .unwrap_or_default();
+        let memory = requested(&spec, |asked| &asked.memory, |MemoryBytes(size)| size)
+            .map(bytes)
+            .unwrap_or_default();
         let address = status.service_ip.clone();
         let ports = ports(&spec);
-        let images = containers.map(|container| container.image.as_str()).collect::<Vec<_>>().join(",");
+        let images =
+            containers.map(|container| container.image.as_str()).collect::<Vec<_>>().join(",");
         (narrow, vec![address, ports, images, cpu, memory, pairs(&self.metadata().labels)])
     }
 
@@ -136,9 +144,11 @@ pub(crate) fn runs(workload: &wire::Workload, now_ms: u64) -> String {
         ]
     };
     let runs = &status(workload).runs;
-    let mut text = plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], runs.iter().map(row).collect());
+    let mut text =
+        plain(&["RUN", "AGE", "DURATION", "RESULT", "REASON"], runs.iter().map(row).collect());
     for run in runs {
-        let Some(failure) = run.failure.as_ref().filter(|failure| !failure.last_logs.is_empty()) else {
+        let Some(failure) = run.failure.as_ref().filter(|failure| !failure.last_logs.is_empty())
+        else {
             continue;
         };
         text.push_str(&format!("\nrun {}: last log lines of task/{}:\n", run.number, failure.task));
@@ -155,7 +165,8 @@ pub(crate) fn status(workload: &wire::Workload) -> &wire::WorkloadStatus {
     workload.status.as_ref().unwrap_or(&EMPTY)
 }
 
-/// Returns a workload's desired number of tasks. For a job, that is the number of tasks that must succeed.
+/// Returns a workload's desired number of tasks. For a job, that is the number of tasks that must
+/// succeed.
 fn wanted(workload: &wire::Workload) -> u32 {
     let Some(spec) = &workload.spec else { return 0 };
     match spec.r#type() {
@@ -178,7 +189,11 @@ fn update(workload: &wire::Workload) -> String {
     match status(workload).rollout {
         Some(wire::Rollout { from, paused }) => {
             let from = if from == 0 { String::new() } else { format!(" from revision {from}") };
-            format!("to revision {}{from}{}", status(workload).revision, if paused { ", paused" } else { "" })
+            format!(
+                "to revision {}{from}{}",
+                status(workload).revision,
+                if paused { ", paused" } else { "" }
+            )
         }
         None => String::new(),
     }
@@ -194,5 +209,11 @@ fn requested<T: FromStr>(
         let resources = container.resources.as_ref()?;
         resources.requests.iter().chain(&resources.limits).find_map(|all| of(all).parse().ok())
     };
-    spec.template.as_ref()?.containers.iter().filter_map(request).map(amount).reduce(u64::saturating_add)
+    spec.template
+        .as_ref()?
+        .containers
+        .iter()
+        .filter_map(request)
+        .map(amount)
+        .reduce(u64::saturating_add)
 }

@@ -1,10 +1,11 @@
 //! Display names of the API's enum values: camelCase as in manifests, and capitalized in tables.
 
-use dray_proto::v1::Change;
 use std::fmt::Debug;
 
-/// Returns the camelCase name of an API enum's value: `preCopy` for `MigrationPhase::PreCopy`. An unrecognized
-/// value, which may come from a newer scheduler, is `unknown`.
+use dray_proto::v1::Change;
+
+/// Returns the camelCase name of an API enum's value: `preCopy` for `MigrationPhase::PreCopy`. An
+/// unrecognized value, which may come from a newer scheduler, is `unknown`.
 pub(crate) fn of(value: impl Debug + Into<i32>) -> String {
     match format!("{value:?}").as_str() {
         "Unspecified" => "unknown".into(),
@@ -25,8 +26,9 @@ pub(crate) fn title(word: impl AsRef<str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::v1::{DirtyTracking, MigrationMode, MigrationPhase, TaskPhase};
+
+    use super::*;
 
     #[test]
     fn names_follow_the_manifest_and_kubectl() {

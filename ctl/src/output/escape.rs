@@ -1,5 +1,5 @@
-//! Escapes control characters in untrusted text, such as container logs and image metadata, so that it can't
-//! manipulate the user's terminal.
+//! Escapes control characters in untrusted text, such as container logs and image metadata, so that
+//! it can't manipulate the user's terminal.
 
 /// Escapes control characters as `\xNN`, except those in `kept`.
 pub(crate) fn printable(text: &str, kept: &str) -> String {
@@ -14,8 +14,8 @@ pub(crate) fn printable(text: &str, kept: &str) -> String {
     shown
 }
 
-/// Sanitizes a full or partial log line for a terminal. Color sequences are kept and reset at the end; all
-/// other control sequences are escaped.
+/// Sanitizes a full or partial log line for a terminal. Color sequences are kept and reset at the
+/// end; all other control sequences are escaped.
 pub(super) fn log_text(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     // A container with a TTY ends its lines with CRLF.
@@ -36,10 +36,12 @@ pub(super) fn log_text(bytes: &[u8]) -> String {
     shown + reset + end
 }
 
-/// Whether the text after an ESC character sets a color or weight (ECMA-48, "Select Graphic Rendition").
+/// Whether the text after an ESC character sets a color or weight (ECMA-48, "Select Graphic
+/// Rendition").
 fn is_color(text: &str) -> bool {
     let is_parameter = |c: char| c.is_ascii_digit() || c == ';' || c == ':';
-    text.strip_prefix('[').is_some_and(|rest| rest.trim_start_matches(is_parameter).starts_with('m'))
+    text.strip_prefix('[')
+        .is_some_and(|rest| rest.trim_start_matches(is_parameter).starts_with('m'))
 }
 
 #[cfg(test)]

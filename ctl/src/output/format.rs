@@ -1,9 +1,11 @@
 //! The values of `--output`.
 
-use super::jsonpath::Template;
+use std::ffi::OsStr;
+
 use clap::builder::{PossibleValue, StringValueParser, TypedValueParser, ValueParserFactory};
 use dray_api::json::Json;
-use std::ffi::OsStr;
+
+use super::jsonpath::Template;
 
 /// The format in which a command prints its results (`--output`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -1,8 +1,10 @@
-//! kubectl's JSONPath templates: text with `{.path}`, `{"\n"}` and `{range .path}...{end}`. Paths follow RFC 9535.
+//! kubectl's JSONPath templates: text with `{.path}`, `{"\n"}` and `{range .path}...{end}`. Paths
+//! follow RFC 9535.
+
+use std::str::FromStr;
 
 use serde_json::Value;
 use serde_json_path::JsonPath;
-use std::str::FromStr;
 
 /// A parsed JSONPath output template, as in `-o jsonpath=TEMPLATE`.
 #[derive(Debug, PartialEq, Eq)]
@@ -16,13 +18,15 @@ enum Segment {
 }
 
 impl Template {
-    /// Renders the JSONPath template for a JSON value. As in kubectl, several matches are separated by
-    /// spaces, and no match prints nothing.
+    /// Renders the JSONPath template for a JSON value. As in kubectl, several matches are separated
+    /// by spaces, and no match prints nothing.
     pub(super) fn render(&self, value: &Value) -> String {
         let plain = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
         let render = |segment: &Segment| match segment {
             Segment::Text(text) => text.clone(),
-            Segment::Path(path) => path.query(value).into_iter().map(plain).collect::<Vec<_>>().join(" "),
+            Segment::Path(path) => {
+                path.query(value).into_iter().map(plain).collect::<Vec<_>>().join(" ")
+            }
             Segment::Range(path, body) => {
                 path.query(value).into_iter().map(|item| body.render(item)).collect()
             }
@@ -42,7 +46,8 @@ impl FromStr for Template {
     }
 }
 
-/// Parses a JSONPath template up to the end of the text or, inside a `{range}` block, up to its `{end}`.
+/// Parses a JSONPath template up to the end of the text or, inside a `{range}` block, up to its
+/// `{end}`.
 fn parse(rest: &mut &str, in_range: bool) -> Result<Template, String> {
     let mut segments = Vec::new();
     while let Some((text, after)) = rest.split_once('{') {
@@ -87,8 +92,9 @@ fn unquote(quoted: &str) -> Result<String, String> {
 
 fn path(text: &str) -> Result<JsonPath, String> {
     let relative = if text == "." { "" } else { text.trim_start_matches(['$', '@']) };
-    JsonPath::parse(&format!("${relative}"))
-        .map_err(|_| format!("invalid path {text:?}; write keys that contain `.` or `-` as ['my-key']"))
+    JsonPath::parse(&format!("${relative}")).map_err(|_| {
+        format!("invalid path {text:?}; write keys that contain `.` or `-` as ['my-key']")
+    })
 }
 
 #[cfg(test)]
@@ -97,12 +103,14 @@ mod tests {
 
     #[test]
     fn templates_work_as_in_kubectl() {
-        let list =
-            serde_json::json!({"items": [{"name": "a", "port": 1}, {"name": "b", "labels": {"x-y": "z"}}]});
+        let list = serde_json::json!({"items": [{"name": "a", "port": 1}, {"name": "b", "labels": {"x-y": "z"}}]});
         for (template, expected) in [
             ("{.items[*].name}", Ok("a b")),
             ("port={.items[0].port}{.missing}", Ok("port=1")),
-            (r#"{range .items[*]}{.name}{"}\t"}{.labels}{'\n'}{end}"#, Ok("a}\t\nb}\t{\"x-y\":\"z\"}\n")),
+            (
+                r#"{range .items[*]}{.name}{"}\t"}{.labels}{'\n'}{end}"#,
+                Ok("a}\t\nb}\t{\"x-y\":\"z\"}\n"),
+            ),
             (r#"{.items[?(@.name=="b")].labels['x-y']}"#, Ok("z")),
             (".items", Err("put the path in braces")),
             ("{.items", Err("unclosed")),

@@ -1,11 +1,12 @@
 //! Human-readable summaries and tables of migrations.
 
-use super::enum_name;
-use super::table::plain;
-use super::text::{bytes, count, if_known, join_known, manifest_duration, micros, span};
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
 use dray_proto::v1::MigrationPhase;
+
+use super::enum_name;
+use super::table::plain;
+use super::text::{bytes, count, if_known, join_known, manifest_duration, micros, span};
 
 /// Formats a rate in bytes per second, or an empty string for zero.
 pub(crate) fn per_second(value: u64) -> String {
@@ -27,19 +28,24 @@ pub(crate) fn is_finished(migration: &wire::Migration) -> bool {
     match migration.phase() {
         MigrationPhase::Resumed => !is_in_postcopy(migration),
         phase => {
-            matches!(phase, MigrationPhase::Filled | MigrationPhase::Cleaned | MigrationPhase::Aborted)
+            matches!(
+                phase,
+                MigrationPhase::Filled | MigrationPhase::Cleaned | MigrationPhase::Aborted
+            )
         }
     }
 }
 
-/// Whether a migration is in post-copy: the task runs on the target, but some of its memory may still be only
-/// on the source.
+/// Whether a migration is in post-copy: the task runs on the target, but some of its memory may
+/// still be only on the source.
 pub(crate) fn is_in_postcopy(migration: &wire::Migration) -> bool {
     let params = migration.params.unwrap_or_default();
-    let postcopy_enabled =
-        params.mode() == wire::MigrationMode::Postcopy || params.on_timeout() == wire::OnTimeout::Postcopy;
-    let tracks_memory =
-        !matches!(params.dirty_tracking(), wire::DirtyTracking::None | wire::DirtyTracking::Unspecified);
+    let postcopy_enabled = params.mode() == wire::MigrationMode::Postcopy
+        || params.on_timeout() == wire::OnTimeout::Postcopy;
+    let tracks_memory = !matches!(
+        params.dirty_tracking(),
+        wire::DirtyTracking::None | wire::DirtyTracking::Unspecified
+    );
     migration.phase() == MigrationPhase::Resumed && postcopy_enabled && tracks_memory
 }
 
@@ -54,15 +60,19 @@ pub(crate) fn format_params(params: &wire::MigrationParams) -> String {
         format!("downtime budget {}", manifest_duration(params.downtime_budget.ms())),
         if_known(params.max_downtime.ms(), |ms| format!("at most {}", manifest_duration(ms))),
         format!("timeout {timeout}{kind}, then {}", enum_name::of(on_timeout)),
-        if_known(params.bandwidth_bytes_per_second, |rate| format!("bandwidth limit {}", per_second(rate))),
-        if params.verify() == wire::Verification::Contents { "contents verified" } else { "" }.into(),
+        if_known(params.bandwidth_bytes_per_second, |rate| {
+            format!("bandwidth limit {}", per_second(rate))
+        }),
+        if params.verify() == wire::Verification::Contents { "contents verified" } else { "" }
+            .into(),
     ])
 }
 
 /// Formats the progress of a migration's transfer on one line.
 pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
     let sent = progress.sent.unwrap_or_default();
-    let left_s = progress.remaining_bytes.checked_div(progress.bandwidth_bytes_per_second).unwrap_or(0);
+    let left_s =
+        progress.remaining_bytes.checked_div(progress.bandwidth_bytes_per_second).unwrap_or(0);
     let estimate = |us| format!("estimated freeze {}{}", micros(us), freeze_breakdown(progress));
     join_known([
         format!("round {}", progress.round),
@@ -70,7 +80,9 @@ pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
         if_known(sent.memory, |amount| format!("{} of memory sent", bytes(amount))),
         if_known(sent.files, |amount| format!("{} of files sent", bytes(amount))),
         if_known(progress.remaining_bytes, |amount| format!("{} remaining", bytes(amount))),
-        if_known(left_s, |seconds| format!("about {} left", manifest_duration(seconds.saturating_mul(1000)))),
+        if_known(left_s, |seconds| {
+            format!("about {} left", manifest_duration(seconds.saturating_mul(1000)))
+        }),
         if_known(progress.bandwidth_bytes_per_second, |rate| format!("{} sent", per_second(rate))),
         if_known(progress.dirty_bytes_per_second, |rate| format!("{} dirtied", per_second(rate))),
         if_known(progress.estimated_freeze.us(), estimate),
@@ -80,11 +92,14 @@ pub(crate) fn format_progress(progress: &wire::TransferStatus) -> String {
 
 /// Formats the estimated freeze time's split between memory and files, larger part first.
 fn freeze_breakdown(progress: &wire::TransferStatus) -> String {
-    let mut shares =
-        [(progress.estimated_memory.us(), "for memory"), (progress.estimated_files.us(), "for files")];
+    let mut shares = [
+        (progress.estimated_memory.us(), "for memory"),
+        (progress.estimated_files.us(), "for files"),
+    ];
     shares.sort_unstable_by_key(|(took_us, _)| std::cmp::Reverse(*took_us));
     let known = shares.iter().filter(|(took_us, _)| *took_us > 0);
-    let known: Vec<_> = known.map(|(took_us, what)| format!("{} {what}", micros(*took_us))).collect();
+    let known: Vec<_> =
+        known.map(|(took_us, what)| format!("{} {what}", micros(*took_us))).collect();
     if known.is_empty() { String::new() } else { format!(" ({})", known.join(", ")) }
 }
 
@@ -110,8 +125,8 @@ pub(crate) fn format_engine(engine: wire::MigrationEngine, reason: &str) -> Opti
     }
 }
 
-/// Renders a table of a migration's phases with the start offset and duration of each. The last phase has no
-/// duration.
+/// Renders a table of a migration's phases with the start offset and duration of each. The last
+/// phase has no duration.
 pub(crate) fn phases(migration: &wire::Migration) -> String {
     let history = &migration.history;
     let started = history.first().map_or(0, |time| time.at.ms());
@@ -135,11 +150,15 @@ pub(crate) fn rounds(migration: &wire::Migration) -> String {
         ]
     };
     let rows: Vec<_> = migration.rounds.iter().map(row).collect();
-    if rows.is_empty() { String::new() } else { plain(&["ROUND", "SENT", "DIRTIED", "DURATION"], rows) }
+    if rows.is_empty() {
+        String::new()
+    } else {
+        plain(&["ROUND", "SENT", "DIRTIED", "DURATION"], rows)
+    }
 }
 
-/// Renders a table of the timed steps on a migration's source and target, or an empty string if there are
-/// none.
+/// Renders a table of the timed steps on a migration's source and target, or an empty string if
+/// there are none.
 pub(crate) fn steps(migration: &wire::Migration) -> String {
     let row = |step: &wire::MigrationStep| {
         let node = match step.side() {

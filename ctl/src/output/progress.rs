@@ -1,17 +1,19 @@
-//! Progress indicators on stderr. On a terminal they are redrawn in place; otherwise each change is printed
-//! as a new line.
+//! Progress indicators on stderr. On a terminal they are redrawn in place; otherwise each change is
+//! printed as a new line.
 
-use super::Printer;
-use super::enum_name;
-use super::migration::{format_progress, is_in_postcopy};
-use super::text::{bytes, manifest_duration, span};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
 use dray_api::Object as _;
 use dray_proto::time::WireTime;
 use dray_proto::v1::{Migration, MigrationPhase};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+
+use super::Printer;
+use super::enum_name;
+use super::migration::{format_progress, is_in_postcopy};
+use super::text::{bytes, manifest_duration, span};
 
 /// Interval between spinner frames.
 const SPINNER_INTERVAL: Duration = Duration::from_millis(80);
@@ -25,7 +27,8 @@ struct LiveLine(ProgressBar);
 impl LiveLine {
     fn start(bar: ProgressBar, template: &str) -> LiveLine {
         // A malformed template is a bug, but the default style still works.
-        let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+        let style =
+            ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
         bar.set_style(style.tick_strings(&["⠋", "⠙", "⠹", "⠸", "⠼", "⠴", "⠦", "⠧", "⠇", "⠏", "✓"]));
         bar.enable_steady_tick(SPINNER_INTERVAL);
         LiveLine(bar)
@@ -47,7 +50,8 @@ pub(crate) struct Spinner {
 impl Spinner {
     /// Starts a spinner, which is drawn only if stderr is a terminal.
     pub(crate) fn new(out: &Printer) -> Spinner {
-        let bar = out.is_live().then(|| LiveLine::start(ProgressBar::new_spinner(), SPINNER_TEMPLATE));
+        let bar =
+            out.is_live().then(|| LiveLine::start(ProgressBar::new_spinner(), SPINNER_TEMPLATE));
         Spinner { bar, message: String::new() }
     }
 
@@ -123,7 +127,8 @@ pub(crate) struct UploadProgress(Option<LiveLine>);
 impl UploadProgress {
     /// Starts a progress bar for an upload of `total` bytes.
     pub(crate) fn new(out: &Printer, total: u64) -> UploadProgress {
-        let template = "{spinner} {bar:30} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {msg}";
+        let template =
+            "{spinner} {bar:30} {binary_bytes}/{binary_total_bytes} {binary_bytes_per_sec} {msg}";
         UploadProgress(out.is_live().then(|| LiveLine::start(ProgressBar::new(total), template)))
     }
 
@@ -170,8 +175,9 @@ impl MigrationDisplay {
         MigrationDisplay { lines, followed: BTreeMap::new(), is_multiple }
     }
 
-    /// Prints the phases that a migration has entered since the last call, and its progress. With several
-    /// migrations and no terminal, prints nothing; each migration gets one summary line at the end.
+    /// Prints the phases that a migration has entered since the last call, and its progress. With
+    /// several migrations and no terminal, prints nothing; each migration gets one summary line at
+    /// the end.
     pub(crate) fn update(&mut self, out: &mut Printer, migration: &Migration) {
         let followed = self.followed.entry(migration.name().into()).or_default();
         let about = if self.is_multiple {
@@ -205,7 +211,8 @@ impl MigrationDisplay {
 }
 
 impl DisplayState {
-    /// Shows the migration's current activity. Without a terminal, prints only the progress of pre-copy.
+    /// Shows the migration's current activity. Without a terminal, prints only the progress of
+    /// pre-copy.
     fn show_activity(&mut self, out: &mut Printer, migration: &Migration, about: &str) {
         let round = migration.progress.map_or(0, |progress| progress.round);
         let now = Instant::now();
@@ -232,12 +239,15 @@ impl DisplayState {
     }
 }
 
-/// Formats entry `i` of a migration's history: the phase name and the time since the previous phase.
+/// Formats entry `i` of a migration's history: the phase name and the time since the previous
+/// phase.
 fn phase_line(migration: &Migration, i: usize) -> String {
     let time = &migration.history[i];
     let phase = enum_name::of(time.phase());
     match i.checked_sub(1).and_then(|i| migration.history.get(i)) {
-        Some(before) => format!("{phase:<10} after {}", span(time.at.ms().saturating_sub(before.at.ms()))),
+        Some(before) => {
+            format!("{phase:<10} after {}", span(time.at.ms().saturating_sub(before.at.ms())))
+        }
         None => phase,
     }
 }
@@ -249,10 +259,16 @@ pub(crate) fn current_activity(migration: &Migration) -> Option<String> {
         MigrationPhase::Unspecified => return None,
         MigrationPhase::Requested => "waiting in the migration queue".to_owned(),
         MigrationPhase::Reserved => format!("preparing the container on {target}"),
-        MigrationPhase::Prepared => format!("inspecting the task on {source} and connecting to {target}"),
+        MigrationPhase::Prepared => {
+            format!("inspecting the task on {source} and connecting to {target}")
+        }
         MigrationPhase::PreCopy => copying(migration),
-        MigrationPhase::Converged if migration.group.is_empty() => format!("freezing the task on {source}"),
-        MigrationPhase::Converged => format!("waiting for the other tasks in group {}", migration.group),
+        MigrationPhase::Converged if migration.group.is_empty() => {
+            format!("freezing the task on {source}")
+        }
+        MigrationPhase::Converged => {
+            format!("waiting for the other tasks in group {}", migration.group)
+        }
         MigrationPhase::Restored => format!("task restored on {target}; waiting for the commit"),
         MigrationPhase::Frozen => {
             format!("task frozen; copying the remaining state from {source} to {target}")

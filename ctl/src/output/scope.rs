@@ -32,8 +32,13 @@ impl Scope<'_> {
         (self == Scope::All).then_some("NAMESPACE")
     }
 
-    /// Returns the cells that identify an object: its namespace, if that has a column, and its name.
+    /// Returns the cells that identify an object: its namespace, if that has a column, and its
+    /// name.
     pub(crate) fn cells(self, name: &str) -> Vec<String> {
-        self.column().map(|_| namespace::of(name).to_owned()).into_iter().chain([self.spell(name)]).collect()
+        self.column()
+            .map(|_| namespace::of(name).to_owned())
+            .into_iter()
+            .chain([self.spell(name)])
+            .collect()
     }
 }

@@ -1,11 +1,12 @@
 //! Renders tables in kubectl's style: no borders, three spaces between columns.
 
-use super::escape::printable;
 use comfy_table::{ContentArrangement, Table, presets};
 use dray_proto::v1 as wire;
 
-/// Sanitizes a table cell: line breaks would break the row, and other control characters could manipulate the
-/// terminal.
+use super::escape::printable;
+
+/// Sanitizes a table cell: line breaks would break the row, and other control characters could
+/// manipulate the terminal.
 fn flat(cell: impl AsRef<str>) -> String {
     printable(&cell.as_ref().replace(['\n', '\r', '\t'], " "), "")
 }
@@ -30,8 +31,8 @@ pub(crate) fn plain(heading: &[&str], rows: Vec<Vec<String>>) -> String {
     text
 }
 
-/// Renders a table of the tasks that will be migrated and those that are blocked. Returns `None` if there are
-/// neither.
+/// Renders a table of the tasks that will be migrated and those that are blocked. Returns `None` if
+/// there are neither.
 pub(crate) fn plan(
     moving: impl Iterator<Item = [String; 3]>,
     blocked: &[wire::BlockedTask],
@@ -43,7 +44,10 @@ pub(crate) fn plan(
 }
 
 /// Returns the column widths needed for `rows`, never narrower than `before`.
-pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<String>>) -> Vec<usize> {
+pub(crate) fn widths<'c>(
+    before: &[usize],
+    rows: impl Iterator<Item = &'c Vec<String>>,
+) -> Vec<usize> {
     let mut widths = before.to_vec();
     for row in rows {
         widths.resize(widths.len().max(row.len()), 0);
@@ -57,8 +61,11 @@ pub(crate) fn widths<'c>(before: &[usize], rows: impl Iterator<Item = &'c Vec<St
 /// Renders one row padded to the given column widths.
 pub(crate) fn padded(cells: &[String], widths: &[usize]) -> String {
     let width = |i| widths.get(i).copied().unwrap_or_default();
-    let cells =
-        cells.iter().map(flat).enumerate().map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
+    let cells = cells
+        .iter()
+        .map(flat)
+        .enumerate()
+        .map(|(i, cell)| format!("{cell:<width$}   ", width = width(i)));
     cells.collect::<String>().trim_end().to_owned()
 }
 

@@ -6,7 +6,8 @@ use super::*;
 fn failure_dedups_causes_and_sets_exit_code() {
     let written = CapturedOutput::default();
     let mut out = Printer::to(written.clone());
-    let cause = anyhow::anyhow!("no such file").context("read a.tar").context("read a.tar: no such file");
+    let cause =
+        anyhow::anyhow!("no such file").context("read a.tar").context("read a.tar: no such file");
     let code = out.failure(&cause);
     assert_eq!(written.text(), "error: read a.tar: no such file\n");
     assert_eq!(format!("{code:?}"), format!("{:?}", ExitCode::from(1)));
@@ -42,6 +43,13 @@ impl Printer {
     pub(crate) fn to(written: CapturedOutput) -> Printer {
         let out = Box::new(written.clone());
         let err = Box::new(written);
-        Printer { out, err, out_color: false, err_color: false, live: false, awaited: String::new() }
+        Printer {
+            out,
+            err,
+            out_color: false,
+            err_color: false,
+            live: false,
+            awaited: String::new(),
+        }
     }
 }

@@ -47,10 +47,11 @@ pub(crate) fn count(n: impl Display, what: &str) -> String {
     format!("{n} {what}{ending}")
 }
 
-/// Formats a size in the largest binary unit that fits, with one decimal place below ten: `512`, `1.5Ki`,
-/// `64Mi`.
+/// Formats a size in the largest binary unit that fits, with one decimal place below ten: `512`,
+/// `1.5Ki`, `64Mi`.
 pub(crate) fn bytes(bytes: u64) -> String {
-    const UNITS: [(&str, u64); 4] = [("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)];
+    const UNITS: [(&str, u64); 4] =
+        [("Ti", 1 << 40), ("Gi", 1 << 30), ("Mi", 1 << 20), ("Ki", 1 << 10)];
     let Some((name, unit)) = UNITS.into_iter().find(|(_, unit)| bytes >= *unit) else {
         return bytes.to_string();
     };
@@ -143,7 +144,9 @@ mod tests {
 
     #[test]
     fn sizes() {
-        for (n, text) in [(0, "0"), (1023, "1023"), (1536, "1.5Ki"), (64 << 20, "64Mi"), (19 << 30, "19Gi")] {
+        for (n, text) in
+            [(0, "0"), (1023, "1023"), (1536, "1.5Ki"), (64 << 20, "64Mi"), (19 << 30, "19Gi")]
+        {
             assert_eq!(bytes(n), text);
         }
     }

@@ -1,8 +1,9 @@
 //! Renders the changes that `apply` would make as a unified diff of workload specs.
 
-use crate::output::{Printer, TextStyle, message_yaml};
 use dray_proto::v1 as wire;
 use similar::TextDiff;
+
+use crate::output::{Printer, TextStyle, message_yaml};
 
 /// Returns a unified diff of two workload specs, or an empty string if they are equal.
 pub(crate) fn specs(

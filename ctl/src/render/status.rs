@@ -1,13 +1,15 @@
 //! Renders the output of `clusterctl cluster status`.
 
+use std::collections::BTreeMap;
+
+use dray_proto::v1::{Cluster, Liveness, Node, SchedulerStatus};
+use serde::Serialize;
+
 use crate::object::node::failing_probes;
 use crate::object::{Object, is_running};
 use crate::output::escape::printable;
 use crate::output::table::plain;
 use crate::output::{Format, PrintOptions, Printer};
-use dray_proto::v1::{Cluster, Liveness, Node, SchedulerStatus};
-use serde::Serialize;
-use std::collections::BTreeMap;
 
 /// The documented schema of `cluster status -o json`.
 #[derive(Serialize)]
@@ -17,8 +19,8 @@ pub(crate) struct StatusView<'a> {
     version: &'a str,
     cluster_id: &'a str,
     generation: u64,
-    /// The Raft log index that each node has seen. Present only while the cluster is on hold: read-only
-    /// because the schedulers' log lacks entries that nodes have acted on.
+    /// The Raft log index that each node has seen. Present only while the cluster is on hold:
+    /// read-only because the schedulers' log lacks entries that nodes have acted on.
     #[serde(skip_serializing_if = "Option::is_none")]
     hold: Option<&'a BTreeMap<String, u64>>,
     /// The nodes that the schedulers refuse to serve, each with the reason.
@@ -76,13 +78,16 @@ struct Counts {
 
 impl Counts {
     fn of(objects: &[Object], is_ready: impl Fn(&Object) -> bool) -> Counts {
-        Counts { all: objects.len(), ready: objects.iter().filter(|object| is_ready(object)).count() }
+        Counts {
+            all: objects.len(),
+            ready: objects.iter().filter(|object| is_ready(object)).count(),
+        }
     }
 }
 
 impl<'a> StatusView<'a> {
-    /// Builds the `cluster status` output from a status response, with node and task counts if those lists
-    /// are given.
+    /// Builds the `cluster status` output from a status response, with node and task counts if
+    /// those lists are given.
     pub(crate) fn of(
         status: &'a Cluster,
         nodes: Option<&'a [Object]>,
@@ -111,21 +116,27 @@ impl<'a> StatusView<'a> {
     }
 }
 
-/// Returns the cluster ID of the responding scheduler or, if it has no data, of the first other scheduler
-/// that has one.
+/// Returns the cluster ID of the responding scheduler or, if it has no data, of the first other
+/// scheduler that has one.
 fn cluster_id(status: &Cluster) -> &str {
     let others = status.schedulers.iter().map(|one| &one.cluster_id);
-    std::iter::once(&status.cluster_id).chain(others).find(|id| !id.is_empty()).map_or("", String::as_str)
+    std::iter::once(&status.cluster_id)
+        .chain(others)
+        .find(|id| !id.is_empty())
+        .map_or("", String::as_str)
 }
 
 fn is_member(status: &Cluster, scheduler: &SchedulerStatus) -> bool {
-    scheduler.reachable && !scheduler.cluster_id.is_empty() && scheduler.cluster_id == cluster_id(status)
+    scheduler.reachable
+        && !scheduler.cluster_id.is_empty()
+        && scheduler.cluster_id == cluster_id(status)
 }
 
-/// Returns the nodes that schedulers refuse to serve, with reasons. If the cluster has a leader, schedulers
-/// that don't belong to the cluster are ignored.
+/// Returns the nodes that schedulers refuse to serve, with reasons. If the cluster has a leader,
+/// schedulers that don't belong to the cluster are ignored.
 fn refused_nodes(status: &Cluster) -> BTreeMap<&str, &str> {
-    let schedulers = status.schedulers.iter().filter(|one| is_member(status, one) || !has_leader(status));
+    let schedulers =
+        status.schedulers.iter().filter(|one| is_member(status, one) || !has_leader(status));
     schedulers.flat_map(|one| &one.refused_nodes).map(|(node, why)| (&**node, &**why)).collect()
 }
 
@@ -140,8 +151,8 @@ pub(crate) fn has_leader(status: &Cluster) -> bool {
     has_quorum(status) && status.schedulers.iter().any(|one| one.leader && is_member(status, one))
 }
 
-/// Whether the cluster is fully healthy: it has a leader, isn't on hold (read-only because its Raft log is
-/// outdated), and all schedulers and nodes are available.
+/// Whether the cluster is fully healthy: it has a leader, isn't on hold (read-only because its Raft
+/// log is outdated), and all schedulers and nodes are available.
 pub(crate) fn is_healthy(status: &Cluster, nodes: &[Object]) -> bool {
     let serves_all = status.hold.is_none() && refused_nodes(status).is_empty();
     let is_complete = status.schedulers.iter().all(|one| is_member(status, one));
@@ -271,12 +282,15 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
     if view.cluster_id.is_empty() && view.refused_nodes.is_empty() {
         warnings.push(
-            "this scheduler has no data; create a cluster with `clusterctl cluster bootstrap`, or run `clusterctl scheduler \
-             add` on an existing one".into(),
+            "this scheduler has no data; create a cluster with `clusterctl cluster bootstrap`, or \
+             run `clusterctl scheduler add` on an existing one"
+                .into(),
         );
     }
-    let non_members =
-        view.schedulers.iter().filter(|one| one.reachable && !one.member && !view.cluster_id.is_empty());
+    let non_members = view
+        .schedulers
+        .iter()
+        .filter(|one| one.reachable && !one.member && !view.cluster_id.is_empty());
     warnings.extend(non_members.map(|one| {
         let has = match one.cluster_id {
             "" => "has lost its data".into(),
@@ -288,18 +302,20 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         )
     }));
     let failing = view.schedulers.iter().filter(|one| !one.backup_error.is_empty());
-    warnings.extend(
-        failing.map(|one| {
-            format!("scheduler {} can't back up the cluster's state: {}", one.id, one.backup_error)
-        }),
-    );
+    warnings.extend(failing.map(|one| {
+        format!("scheduler {} can't back up the cluster's state: {}", one.id, one.backup_error)
+    }));
     warnings.extend(view.unapproved_nodes.iter().map(|(node, claims)| {
         let claims = printable(claims, "");
-        format!("{node} claims {claims}, which no admin has allowed; if that is right, run `clusterctl node approve {node}`")
+        format!(
+            "{node} claims {claims}, which no admin has allowed; if that is right, run \
+             `clusterctl node approve {node}`"
+        )
     }));
     for node in view.unconnected_nodes {
         warnings.push(format!(
-            "{node} has joined, but never connected; start its agent, or run `clusterctl node revoke {node}`"
+            "{node} has joined, but never connected; start its agent, or run `clusterctl node \
+             revoke {node}`"
         ));
     }
     if !view.key_rotation.is_empty() {
@@ -315,7 +331,8 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
             seen.concat()
         ));
     }
-    let is_unreported = |(node, _): &(&&str, &&str)| view.hold.is_none_or(|hold| !hold.contains_key(**node));
+    let is_unreported =
+        |(node, _): &(&&str, &&str)| view.hold.is_none_or(|hold| !hold.contains_key(**node));
     let refused: Vec<String> = view
         .refused_nodes
         .iter()
@@ -323,7 +340,8 @@ fn warnings(view: &StatusView<'_>) -> Vec<String> {
         .map(|(node, why)| format!("\n  {node}: {why}"))
         .collect();
     if !refused.is_empty() {
-        let what = "these nodes are rejected by the schedulers; their containers, images and volumes are left untouched";
+        let what = "these nodes are rejected by the schedulers; their containers, images and \
+                    volumes are left untouched";
         warnings.push(format!("{what}; see docs/recovery.md{}", refused.concat()));
     }
     warnings

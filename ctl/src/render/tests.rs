@@ -1,17 +1,19 @@
 //! Golden tests of the human- and machine-readable output for sample objects.
-//! `DRAY_BLESS=1 cargo test -p clusterctl` regenerates the files in `golden/`; review them as carefully as
-//! code.
+//! `DRAY_BLESS=1 cargo test -p clusterctl` regenerates the files in `golden/`; review them as
+//! carefully as code.
+
+use std::path::Path;
+
+use dray_api::manifest::{self, Definition};
+use dray_api::spec;
+use dray_proto::time::{from_ms, from_us};
+use dray_proto::v1 as wire;
 
 use super::*;
 use crate::object::{ObjectKind, task_status};
 use crate::output::Encoding;
 use crate::output::tests::CapturedOutput;
 use crate::output::{Format, PrintOptions, Scope};
-use dray_api::manifest::{self, Definition};
-use dray_api::spec;
-use dray_proto::time::{from_ms, from_us};
-use dray_proto::v1 as wire;
-use std::path::Path;
 
 const NOW_MS: u64 = 1_700_000_600_000;
 const THEN_MS: u64 = 1_700_000_000_000;
@@ -30,7 +32,8 @@ fn check(name: &str, text: &str) {
 }
 
 fn metadata(name: &str, labels: &[(&str, &str)]) -> Option<wire::Metadata> {
-    let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    let labels =
+        labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
     Some(wire::Metadata {
         name: name.into(),
         labels,
@@ -51,7 +54,8 @@ fn workload() -> wire::Workload {
         ..Default::default()
     };
     let template = wire::Template { containers: vec![container], ..Default::default() };
-    let written = wire::WorkloadSpec { replicas: Some(3), template: Some(template), ..Default::default() };
+    let written =
+        wire::WorkloadSpec { replicas: Some(3), template: Some(template), ..Default::default() };
     let status = wire::WorkloadStatus {
         revision: 2,
         running: 2,
@@ -100,8 +104,13 @@ fn sample_tasks() -> Vec<Object> {
         message: "0 of 3 nodes fit: 2 lack memory, 1 is cordoned".into(),
         ..task()
     };
-    let exit =
-        wire::Exit { code: 137, signal: 9, oom_killed: true, node_oom: false, at: from_ms(NOW_MS - 5_000) };
+    let exit = wire::Exit {
+        code: 137,
+        signal: 9,
+        oom_killed: true,
+        node_oom: false,
+        at: from_ms(NOW_MS - 5_000),
+    };
     let killed = wire::Task {
         metadata: metadata("redis-2", &[("app", "redis")]),
         migration: String::new(),
@@ -211,7 +220,8 @@ fn copying() -> wire::Migration {
 
 fn migration() -> wire::Migration {
     use wire::MigrationPhase::{
-        Cleaned, Committed, Converged, Frozen, PreCopy, Prepared, Requested, Reserved, Restored, Resumed,
+        Cleaned, Committed, Converged, Frozen, PreCopy, Prepared, Requested, Reserved, Restored,
+        Resumed,
     };
     let times = [
         (Requested, 0),
@@ -253,8 +263,15 @@ fn migration() -> wire::Migration {
         freeze: from_us(78_700),
         deadline: from_ms(THEN_MS + 60_000),
         params: Some(params()),
-        rounds: vec![round(1, 256 << 20, 14 << 20, 1_700_000), round(2, 14 << 20, 900_000, 110_000)],
-        sent: Some(wire::TransferBytes { memory: 268_000_000, files: 1_200_000, checkpoint: 800_000 }),
+        rounds: vec![
+            round(1, 256 << 20, 14 << 20, 1_700_000),
+            round(2, 14 << 20, 900_000, 110_000),
+        ],
+        sent: Some(wire::TransferBytes {
+            memory: 268_000_000,
+            files: 1_200_000,
+            checkpoint: 800_000,
+        }),
         frozen_bytes: 1_700_000,
         ..Default::default()
     }
@@ -277,7 +294,8 @@ fn checkpoint() -> wire::Checkpoint {
         epoch: 3,
         leave_running: true,
         file: Some(wire::CheckpointFile {
-            digest: "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08".into(),
+            digest: "sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
+                .into(),
             size_bytes: 11 << 20,
             at: from_ms(THEN_MS + 1_400),
         }),
@@ -383,7 +401,10 @@ fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
         failure: "node-1: CRIU failed\nError (criu/files.c:1): can't dump \x1b[1m this".into(),
         history: vec![
             migration().history[0],
-            wire::PhaseTime { phase: wire::MigrationPhase::Aborted.into(), at: from_ms(THEN_MS + 900) },
+            wire::PhaseTime {
+                phase: wire::MigrationPhase::Aborted.into(),
+                at: from_ms(THEN_MS + 900),
+            },
         ],
         steps: Vec::new(),
         rounds: Vec::new(),
@@ -401,7 +422,11 @@ fn samples() -> Vec<(ObjectKind, Vec<Object>)> {
         (ObjectKind::Migration, [migration(), aborted, copying()].map(Object::Migration).to_vec()),
         (
             ObjectKind::Checkpoint,
-            [checkpoint()].into_iter().chain(unusable_checkpoints()).map(Object::Checkpoint).collect(),
+            [checkpoint()]
+                .into_iter()
+                .chain(unusable_checkpoints())
+                .map(Object::Checkpoint)
+                .collect(),
         ),
         (ObjectKind::Image, vec![Object::Image(image())]),
         (ObjectKind::Volume, volumes()),
@@ -425,16 +450,21 @@ fn shown(objects: &[Object], format: Format, single: bool) -> String {
 #[test]
 fn tables() {
     for (kind, objects) in samples() {
-        let tables = shown(&objects, Format::Table, false) + "\n" + &shown(&objects, Format::Wide, false);
+        let tables =
+            shown(&objects, Format::Table, false) + "\n" + &shown(&objects, Format::Wide, false);
         check(&format!("{}.table.txt", kind.singular()), &tables);
     }
 }
 
 #[test]
 fn tables_spell_names_for_their_scope() {
-    let metadata =
-        wire::Metadata { name: "db-0.shop/data".into(), namespace: "shop".into(), ..Default::default() };
-    let volume = wire::Volume { metadata: Some(metadata), task: "db-0.shop".into(), ..Default::default() };
+    let metadata = wire::Metadata {
+        name: "db-0.shop/data".into(),
+        namespace: "shop".into(),
+        ..Default::default()
+    };
+    let volume =
+        wire::Volume { metadata: Some(metadata), task: "db-0.shop".into(), ..Default::default() };
     let volume = Object::Volume(volume);
     for (scope, start, used_by) in [
         (Scope::FULL_NAMES, &["db-0.shop/data"][..], "db-0.shop"),
@@ -453,7 +483,8 @@ fn tables_spell_names_for_their_scope() {
 #[test]
 fn namespace_shows_requests_and_quota() {
     let quota = wire::Quota { cpu: "2".into(), ..Default::default() };
-    let requested = wire::ResourceAmounts { cpu_millis: 500, memory_bytes: 64 << 20, ..Default::default() };
+    let requested =
+        wire::ResourceAmounts { cpu_millis: 500, memory_bytes: 64 << 20, ..Default::default() };
     let namespace = Object::Namespace(wire::Namespace {
         metadata: Some(wire::Metadata { name: "shop".into(), ..Default::default() }),
         spec: Some(wire::NamespaceSpec { quota: Some(quota), ..Default::default() }),
@@ -508,7 +539,8 @@ fn descriptions() {
 fn printed_workload_is_manifest_plus_status() {
     for encoding in [Encoding::Json, Encoding::Yaml] {
         let text = shown(&[Object::Workload(workload())], Format::Data(encoding), true);
-        let Definition::Workload(read) = manifest::parse(&text).remove(0).unwrap().definition else {
+        let Definition::Workload(read) = manifest::parse(&text).remove(0).unwrap().definition
+        else {
             panic!("not a workload:\n{text}");
         };
         assert_eq!(read.spec, workload().spec);

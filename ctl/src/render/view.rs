@@ -1,9 +1,10 @@
 //! The JSON and YAML documents that wrap API objects.
 
-use crate::object::Object;
 use dray_api::API_VERSION;
 use dray_api::json::Json;
 use serde::Serialize;
+
+use crate::object::Object;
 
 /// The `kind: List` envelope.
 #[derive(Serialize)]

@@ -1,14 +1,16 @@
 //! Arguments and gRPC helpers shared by the commands that operate on a single container.
 
-use crate::error::UsageError;
-use crate::object::{ObjectKind, bare_name};
+use std::cell::RefCell;
+
 use anyhow::Context;
 use dray_client::{CallError, Channel, Client, RESPONSE_BYTES_MAX};
 use dray_proto::v1::container_service_client::ContainerServiceClient;
-use std::cell::RefCell;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
+
+use crate::error::UsageError;
+use crate::object::{ObjectKind, bare_name};
 
 /// Capacity of the request channel of a bidirectional stream, in messages.
 const REQUEST_QUEUE_CAPACITY: usize = 16;
@@ -59,8 +61,8 @@ pub(crate) fn containers(channel: Channel) -> ContainerServiceClient<Channel> {
     ContainerServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
-/// Opens a bidirectional streaming call. The sender is returned only after a scheduler has accepted the first
-/// message, so that no input is lost to an unresponsive scheduler.
+/// Opens a bidirectional streaming call. The sender is returned only after a scheduler has accepted
+/// the first message, so that no input is lost to an unresponsive scheduler.
 pub(crate) async fn open_streams<Q: Clone, A>(
     client: &Client,
     first: Q,

@@ -1,18 +1,24 @@
 //! Saves a download under its final name only once it is complete.
 
-use super::container::next;
-use crate::output::Printer;
-use crate::output::progress::TransferProgress;
-use crate::wait::unless_interrupted;
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use dray_proto::v1::Chunk;
-use std::path::Path;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 use tonic::Streaming;
 
+use super::container::next;
+use crate::output::Printer;
+use crate::output::progress::TransferProgress;
+use crate::wait::unless_interrupted;
+
 /// Saves a stream of chunks to `path`. Returns its size in bytes, or `None` after Ctrl-C.
-pub(crate) async fn save(mut chunks: Streaming<Chunk>, path: &Path, out: &Printer) -> Result<Option<u64>> {
+pub(crate) async fn save(
+    mut chunks: Streaming<Chunk>,
+    path: &Path,
+    out: &Printer,
+) -> Result<Option<u64>> {
     let mut progress = TransferProgress::new(out);
     let receive = async |file: &mut File| {
         while let Some(chunk) = next(&mut chunks).await? {
@@ -27,10 +33,13 @@ pub(crate) async fn save(mut chunks: Streaming<Chunk>, path: &Path, out: &Printe
     unless_interrupted(to_file(path, receive)).await
 }
 
-/// Lets `write` fill a temporary file next to `path`, then syncs the file and renames it to `path`. Only the
-/// owner can read the file, because exports may contain secrets. The temporary file is removed if `write`
-/// fails or the future is dropped.
-pub(crate) async fn to_file<T>(path: &Path, write: impl AsyncFnOnce(&mut File) -> Result<T>) -> Result<T> {
+/// Lets `write` fill a temporary file next to `path`, then syncs the file and renames it to `path`.
+/// Only the owner can read the file, because exports may contain secrets. The temporary file is
+/// removed if `write` fails or the future is dropped.
+pub(crate) async fn to_file<T>(
+    path: &Path,
+    write: impl AsyncFnOnce(&mut File) -> Result<T>,
+) -> Result<T> {
     let writing = || format!("failed to write {}", path.display());
     let dir = path.with_file_name(".");
     let name = path.file_name().unwrap_or_default();
@@ -47,8 +56,9 @@ pub(crate) async fn to_file<T>(path: &Path, write: impl AsyncFnOnce(&mut File) -
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
 
     #[tokio::test]
     async fn only_a_complete_download_leaves_a_file() {
@@ -56,7 +66,8 @@ mod tests {
         let path = dir.path().join("a.ckpt");
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
         assert!(to_file::<()>(&path, async |_| anyhow::bail!("connection lost")).await.is_err());
-        let mut interrupted = Box::pin(to_file::<()>(&path, async |_| std::future::pending().await));
+        let mut interrupted =
+            Box::pin(to_file::<()>(&path, async |_| std::future::pending().await));
         assert!(futures::poll!(&mut interrupted).is_pending());
         assert_eq!(files(), 1);
         drop(interrupted);

@@ -1,16 +1,18 @@
 //! Uploads a local file to a scheduler.
 
-use crate::output::Printer;
-use crate::output::progress::UploadProgress;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use dray_client::{Channel, Client, RetryPolicy};
 use futures::stream::BoxStream;
-use std::path::Path;
-use std::sync::{Arc, OnceLock};
 use tokio_stream::StreamExt;
 use tokio_util::io::ReaderStream;
 use tonic::{Response, Status};
+
+use crate::output::Printer;
+use crate::output::progress::UploadProgress;
 
 /// Number of file bytes per gRPC message.
 const UPLOAD_CHUNK_BYTES: usize = 1 << 20;
@@ -25,8 +27,8 @@ pub(crate) fn checked_size(path: &Path) -> Result<u64> {
     Ok(metadata.len())
 }
 
-/// Streams a file of `size` bytes to the RPC `import`. If the scheduler fails during the upload, the upload
-/// restarts on another scheduler.
+/// Streams a file of `size` bytes to the RPC `import`. If the scheduler fails during the upload,
+/// the upload restarts on another scheduler.
 pub(crate) async fn send<T>(
     client: &Client,
     (path, size): (&Path, u64),
@@ -34,13 +36,17 @@ pub(crate) async fn send<T>(
     out: &Printer,
 ) -> Result<T> {
     let progress = UploadProgress::new(out, size);
-    // A request stream can't return an error. It ends early, and the scheduler rejects the truncated upload.
+    // A request stream can't return an error. It ends early, and the scheduler rejects the
+    // truncated upload.
     let read_error = Arc::new(OnceLock::new());
     let attempt = async |channel| {
         let read_error = Arc::clone(&read_error);
         let mut count = progress.counter();
-        let chunks = ReaderStream::with_capacity(tokio::fs::File::open(path).await?, UPLOAD_CHUNK_BYTES)
-            .map_while(move |chunk| chunk.inspect(&mut count).map_err(|error| read_error.set(error)).ok());
+        let chunks =
+            ReaderStream::with_capacity(tokio::fs::File::open(path).await?, UPLOAD_CHUNK_BYTES)
+                .map_while(move |chunk| {
+                    chunk.inspect(&mut count).map_err(|error| read_error.set(error)).ok()
+                });
         import(channel, Box::pin(chunks)).await
     };
     let imported = client.call_with(RetryPolicy::FailFast, None, attempt).await;

@@ -1,14 +1,16 @@
 //! Waits for a task that is being restored from a checkpoint.
 
-use super::WatchCache;
-use crate::object::status_message;
-use crate::output::Printer;
-use crate::output::progress::Spinner;
+use std::time::{Duration, Instant};
+
 use anyhow::Context;
 use dray_client::{Client, Selection};
 use dray_model::update::UpdatePolicy;
 use dray_proto::v1::{Task, TaskPhase};
-use std::time::{Duration, Instant};
+
+use super::WatchCache;
+use crate::object::status_message;
+use crate::output::Printer;
+use crate::output::progress::Spinner;
 
 /// How long a restore may keep failing. The cause may be transient.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -16,7 +18,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until a task that is being restored from a checkpoint is running.
-pub(crate) async fn wait_until_restored(client: &Client, id: &str, out: &mut Printer) -> anyhow::Result<()> {
+pub(crate) async fn wait_until_restored(
+    client: &Client,
+    id: &str,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let mut tasks = WatchCache::<Task>::open(client, Selection::any_of("name", [id])).await?;
     let mut waiting = Spinner::new(out);
     let started = Instant::now();
@@ -39,7 +45,8 @@ pub(crate) async fn wait_until_restored(client: &Client, id: &str, out: &mut Pri
     Ok(())
 }
 
-/// Returns the reason to stop waiting for a restore. `failing` is the time since the first failed attempt.
+/// Returns the reason to stop waiting for a restore. `failing` is the time since the first failed
+/// attempt.
 fn restore_failure(task: &Task, waited: Duration, failing: Duration) -> Option<String> {
     let is_stuck = match task.phase() {
         TaskPhase::Exited => task.restore.is_empty(),
@@ -58,8 +65,9 @@ fn restore_progress(task: &Task) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_api::Object;
+
+    use super::*;
 
     fn task(phase: TaskPhase) -> Task {
         let message = if phase == TaskPhase::Running { "" } else { "insufficient capacity" };

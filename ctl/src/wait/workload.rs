@@ -1,17 +1,20 @@
-//! Waits for workloads. The schedulers' `Ready` condition says whether a workload is ready or has failed.
+//! Waits for workloads. The schedulers' `Ready` condition says whether a workload is ready or has
+//! failed.
 
-use super::{WatchCache, with_timeout};
-use crate::output::Printer;
-use crate::output::progress::Spinner;
-use crate::output::text::rfc3339;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use dray_api::Object;
 use dray_api::wait::{READY, STABILIZING, Verdict, last_release, release};
 use dray_client::{Client, Selection};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{Task, TaskPhase, Workload, WorkloadStatus, WorkloadType};
-use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+
+use super::{WatchCache, with_timeout};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::output::text::rfc3339;
 
 /// The least time between two lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -27,18 +30,25 @@ pub(crate) struct WaitGoal {
 }
 
 impl WaitGoal {
-    /// Waits for all replicas at the workload's latest revision to become ready and briefly stay ready.
+    /// Waits for all replicas at the workload's latest revision to become ready and briefly stay
+    /// ready.
     pub(crate) fn for_workload(workload: &Workload) -> WaitGoal {
         let revision = workload.status.as_ref().map_or(0, |status| status.revision);
         WaitGoal { workload: workload.name().into(), revision, must_stay_ready: true }
     }
 
-    /// Like [`WaitGoal::for_workload`], but ignores the runs of a cron workload, which `apply` hasn't started.
+    /// Like [`WaitGoal::for_workload`], but ignores the runs of a cron workload, which `apply`
+    /// hasn't started.
     pub(crate) fn after_apply(workload: &Workload) -> WaitGoal {
-        if is_cron(workload) { WaitGoal::replica_count(workload) } else { WaitGoal::for_workload(workload) }
+        if is_cron(workload) {
+            WaitGoal::replica_count(workload)
+        } else {
+            WaitGoal::for_workload(workload)
+        }
     }
 
-    /// Waits for all replicas at the latest revision to become ready, without requiring them to stay ready.
+    /// Waits for all replicas at the latest revision to become ready, without requiring them to
+    /// stay ready.
     pub(crate) fn ready_once(workload: &Workload) -> WaitGoal {
         WaitGoal { must_stay_ready: false, ..WaitGoal::for_workload(workload) }
     }
@@ -48,25 +58,31 @@ impl WaitGoal {
         WaitGoal { revision: 0, ..WaitGoal::ready_once(workload) }
     }
 
-    /// Like [`WaitGoal::for_workload`], but for the latest revision that isn't an automatic rollback, so that a
-    /// failed rollout is reported.
+    /// Like [`WaitGoal::for_workload`], but for the latest revision that isn't an automatic
+    /// rollback, so that a failed rollout is reported.
     pub(crate) fn last_applied(workload: &Workload) -> WaitGoal {
         WaitGoal { revision: last_release(workload), ..WaitGoal::for_workload(workload) }
     }
 
     /// Decides whether the goal is met. `workload` is `None` once it is deleted.
     fn judge(&self, workload: Option<&Workload>) -> Verdict {
-        let Some((workload, status)) = workload.and_then(|one| Some((one, one.status.as_ref()?))) else {
+        let Some((workload, status)) = workload.and_then(|one| Some((one, one.status.as_ref()?)))
+        else {
             return Verdict::Failed("the workload was deleted".into());
         };
         let count = format!("{} of {} ready", status.ready, status.wanted);
-        let is_stabilizing = workload.condition(READY).is_some_and(|ready| ready.reason == STABILIZING);
+        let is_stabilizing =
+            workload.condition(READY).is_some_and(|ready| ready.reason == STABILIZING);
         let revision = if self.revision == 0 { status.revision } else { self.revision };
         let is_any_revision = self.revision == 0 && !status.deleting;
         if is_any_revision && is_cron(workload) {
             Verdict::Met(next_run(status))
         } else if is_any_revision && status.rollout.is_some() {
-            if status.ready >= status.wanted { Verdict::Met(count) } else { Verdict::Pending(count) }
+            if status.ready >= status.wanted {
+                Verdict::Met(count)
+            } else {
+                Verdict::Pending(count)
+            }
         } else if is_stabilizing && !self.must_stay_ready && revision == status.revision {
             Verdict::Met(count)
         } else {
@@ -78,7 +94,10 @@ impl WaitGoal {
     fn has_started(&self, workload: Option<&Workload>, tasks: &BTreeMap<String, Task>) -> bool {
         let started = tasks.values().filter(|task| {
             task.revision >= self.revision
-                && matches!(task.phase(), TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited)
+                && matches!(
+                    task.phase(),
+                    TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited
+                )
         });
         let status = workload.and_then(|workload| workload.status.as_ref());
         status.is_some_and(|status| started.count() >= status.wanted as usize)
@@ -97,7 +116,8 @@ impl WaitGoal {
 /// Waits until all goals are met, limited by `--timeout`.
 ///
 /// # Errors
-/// Fails early if a goal can't be reached: a task has exited, or the revision has failed or been superseded.
+/// Fails early if a goal can't be reached: a task has exited, or the revision has failed or been
+/// superseded.
 pub(crate) async fn wait_until_ready(
     client: &Client,
     goals: Vec<WaitGoal>,
@@ -107,14 +127,16 @@ pub(crate) async fn wait_until_ready(
         return Ok(());
     }
     let waiting = async |out: &mut Printer| watch_goals(client, &goals, out).await;
-    let results = with_timeout(client, "waiting for the tasks to become ready", out, waiting).await?;
+    let results =
+        with_timeout(client, "waiting for the tasks to become ready", out, waiting).await?;
     for result in results.iter() {
         out.note(result);
     }
     Ok(())
 }
 
-/// Waits until all tasks of a workload have started, even if they aren't ready or have since exited.
+/// Waits until all tasks of a workload have started, even if they aren't ready or have since
+/// exited.
 pub(crate) async fn wait_until_started(
     client: &Client,
     goal: WaitGoal,
@@ -125,7 +147,11 @@ pub(crate) async fn wait_until_started(
 }
 
 /// Returns the final message of each goal. A goal that has been met once stays met.
-async fn watch_goals(client: &Client, goals: &[WaitGoal], out: &mut Printer) -> anyhow::Result<Vec<String>> {
+async fn watch_goals(
+    client: &Client,
+    goals: &[WaitGoal],
+    out: &mut Printer,
+) -> anyhow::Result<Vec<String>> {
     let names = Selection::any_of("name", goals.iter().map(|goal| &goal.workload));
     let mut workloads = WatchCache::<Workload>::open(client, names).await?;
     let mut waiting = Spinner::new(out);
@@ -133,10 +159,13 @@ async fn watch_goals(client: &Client, goals: &[WaitGoal], out: &mut Printer) -> 
     let mut progress_at = Instant::now();
     loop {
         let mut missing = None;
-        for (goal, result) in goals.iter().zip(&mut results).filter(|(_, result)| result.is_none()) {
+        for (goal, result) in goals.iter().zip(&mut results).filter(|(_, result)| result.is_none())
+        {
             match goal.judge(workloads.objects.get(&goal.workload)) {
                 Verdict::Met(message) => *result = Some(goal.describe(&message)),
-                Verdict::Pending(message) => missing = missing.or_else(|| Some(goal.describe(&message))),
+                Verdict::Pending(message) => {
+                    missing = missing.or_else(|| Some(goal.describe(&message)))
+                }
                 Verdict::Failed(message) => anyhow::bail!(goal.describe(&message)),
             }
         }
@@ -154,7 +183,8 @@ async fn watch_goals(client: &Client, goals: &[WaitGoal], out: &mut Printer) -> 
 async fn watch_start(client: &Client, goal: &WaitGoal, out: &mut Printer) -> anyhow::Result<()> {
     let mut workloads =
         WatchCache::<Workload>::open(client, Selection::any_of("name", [&goal.workload])).await?;
-    let mut tasks = WatchCache::<Task>::open(client, Selection::any_of("workload", [&goal.workload])).await?;
+    let mut tasks =
+        WatchCache::<Task>::open(client, Selection::any_of("workload", [&goal.workload])).await?;
     let mut waiting = Spinner::new(out);
     loop {
         let workload = workloads.objects.get(&goal.workload);
@@ -164,7 +194,8 @@ async fn watch_start(client: &Client, goal: &WaitGoal, out: &mut Printer) -> any
             Verdict::Pending(message) => waiting.set_message(out, goal.describe(&message)),
             Verdict::Failed(message) => {
                 // The two watches are independent, so the tasks' one may be behind.
-                let now = client.list::<Task>(&Selection::any_of("workload", [&goal.workload])).await?;
+                let now =
+                    client.list::<Task>(&Selection::any_of("workload", [&goal.workload])).await?;
                 let now = now.into_iter().map(|task| (task.name().to_owned(), task)).collect();
                 anyhow::ensure!(goal.has_started(workload, &now), goal.describe(&message));
                 return Ok(());
@@ -191,8 +222,9 @@ fn next_run(status: &WorkloadStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::v1::{Condition, Rollout, WorkloadSpec};
+
+    use super::*;
 
     /// Builds a workload at revision 2 with one ready task, whose `Ready` condition is false.
     fn workload(reason: &str, failed: bool, rollout: Option<Rollout>) -> Workload {
@@ -221,13 +253,17 @@ mod tests {
     #[test]
     fn only_some_goals_wait_for_tasks_to_stay_ready() {
         let stabilizing = workload(STABILIZING, false, None);
-        assert_eq!(judge(WaitGoal::for_workload, &stabilizing), Verdict::Pending(STABILIZING.into()));
+        assert_eq!(
+            judge(WaitGoal::for_workload, &stabilizing),
+            Verdict::Pending(STABILIZING.into())
+        );
         assert_eq!(judge(WaitGoal::ready_once, &stabilizing), Verdict::Met("1 of 1 ready".into()));
     }
 
     #[test]
     fn paused_rollout_ends_the_wait() {
-        let paused = workload("RolloutPaused", true, Some(Rollout { paused: true, ..Default::default() }));
+        let paused =
+            workload("RolloutPaused", true, Some(Rollout { paused: true, ..Default::default() }));
         assert_eq!(judge(WaitGoal::after_apply, &paused), Verdict::Failed("RolloutPaused".into()));
         assert_eq!(judge(WaitGoal::replica_count, &paused), Verdict::Met("1 of 1 ready".into()));
     }
@@ -244,7 +280,9 @@ mod tests {
     fn fails_on_superseded_revision_or_deletion() {
         let newer = workload(STABILIZING, false, None);
         let goal = WaitGoal { revision: 1, ..WaitGoal::ready_once(&newer) };
-        assert!(matches!(goal.judge(Some(&newer)), Verdict::Failed(why) if why.contains("superseded")));
+        assert!(
+            matches!(goal.judge(Some(&newer)), Verdict::Failed(why) if why.contains("superseded"))
+        );
         assert!(matches!(goal.judge(None), Verdict::Failed(_)));
     }
 }

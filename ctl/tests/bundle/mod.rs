@@ -1,33 +1,41 @@
 //! Tests of `debug bundle`: what the archive contains, and what it must not.
 
-use crate::fake::{Recorder, Schedulers, Script};
-use crate::{migration, named, no_leader, wait_until};
-use dray_proto::time::from_ms;
-use dray_proto::v1 as wire;
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
+
+use dray_proto::time::from_ms;
+use dray_proto::v1 as wire;
 use tonic::Status;
+
+use crate::fake::{Recorder, Schedulers, Script};
+use crate::{migration, named, no_leader, wait_until};
 
 const SECRET: &str = "correct \"horse\"\nbattery staple";
 const SHORT: &str = "s3c";
 
-/// Scripts a scheduler whose workload leaks a secret in its environment, arguments, status messages, events
-/// and logs.
+/// Scripts a scheduler whose workload leaks a secret in its environment, arguments, status
+/// messages, events and logs.
 fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
     Script {
         status: Box::new(|_| {
-            let scheduler = wire::SchedulerStatus { id: 2, leader: true, term: 7, ..Default::default() };
-            Ok(wire::Cluster { version: "9.9.9".into(), schedulers: vec![scheduler], ..Default::default() })
+            let scheduler =
+                wire::SchedulerStatus { id: 2, leader: true, term: 7, ..Default::default() };
+            Ok(wire::Cluster {
+                version: "9.9.9".into(),
+                schedulers: vec![scheduler],
+                ..Default::default()
+            })
         }),
         workloads: Box::new(|_| {
             Ok(wire::ListWorkloadsResponse { items: vec![workload()], ..Default::default() })
         }),
         tasks: Box::new(|_| Ok(wire::ListTasksResponse { items: tasks(), ..Default::default() })),
         migrations: Box::new(|_| {
-            let failed = migration(wire::MigrationPhase::Aborted, &format!("CRIU said:\n{SECRET:?}"));
+            let failed =
+                migration(wire::MigrationPhase::Aborted, &format!("CRIU said:\n{SECRET:?}"));
             Ok(wire::ListMigrationsResponse { items: vec![failed], ..Default::default() })
         }),
         events: Box::new(|_| {
@@ -48,7 +56,8 @@ fn leaky_script(logs: Recorder<wire::LogsRequest>) -> Script {
             // Also put the secret where the log gets truncated.
             let long = format!("{}{}", "battery staple".repeat(10), "x".repeat((256 << 10) - 70));
             let lines =
-                [vec![line(&long)], SECRET.lines().map(line).collect(), vec![line("the end")]].concat();
+                [vec![line(&long)], SECRET.lines().map(line).collect(), vec![line("the end")]]
+                    .concat();
             vec![Ok(wire::LogsResponse { lines, read: None })]
         }),
         ..Default::default()
@@ -67,7 +76,11 @@ fn workload() -> wire::Workload {
         }]},
     });
     let spec: dray_model::WorkloadSpec = serde_json::from_value(manifest).unwrap();
-    wire::Workload { metadata: named("web"), spec: Some(dray_api::spec::write(spec)), ..Default::default() }
+    wire::Workload {
+        metadata: named("web"),
+        spec: Some(dray_api::spec::write(spec)),
+        ..Default::default()
+    }
 }
 
 fn tasks() -> Vec<wire::Task> {
@@ -104,7 +117,8 @@ fn unpack(archive: &Path) -> BTreeMap<String, String> {
 }
 
 fn only_file(dir: &Path) -> std::path::PathBuf {
-    let entries: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let entries: Vec<_> =
+        std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(entries.len(), 1, "{entries:?}");
     entries[0].clone()
 }
@@ -120,7 +134,10 @@ fn redacts_env_values_and_reports_missing_parts() {
     assert_eq!(output.status.code(), Some(0), "{err}");
     let file = only_file(dir.path());
     let name = file.file_name().unwrap().to_str().unwrap();
-    assert!(name.starts_with("dray-debug-") && out.starts_with(&format!("wrote {name} (")), "{out}");
+    assert!(
+        name.starts_with("dray-debug-") && out.starts_with(&format!("wrote {name} (")),
+        "{out}"
+    );
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 
     let files = unpack(&file);
@@ -150,7 +167,8 @@ fn redacts_env_values_and_reports_missing_parts() {
         ]
     );
     let json = |name: &str| -> serde_json::Value { serde_json::from_str(&files[name]).unwrap() };
-    let env = json("workloads.json")["items"][0]["spec"]["template"]["containers"][0]["env"].clone();
+    let env =
+        json("workloads.json")["items"][0]["spec"]["template"]["containers"][0]["env"].clone();
     assert_eq!(env[0], serde_json::json!({ "name": "TOKEN", "value": "<redacted>" }));
     assert_eq!(env[1], serde_json::json!({ "name": "PIN", "value": "<redacted>" }));
     assert_eq!(
@@ -167,8 +185,11 @@ fn redacts_env_values_and_reports_missing_parts() {
     ] {
         assert!(files["errors.txt"].contains(missing) && err.contains(missing), "{missing}: {err}");
     }
-    let bounded = requests.all().iter().all(|request| request.tail_lines.is_some() && !request.follow);
-    assert!(bounded && requests.all().iter().filter(|request| request.task == "lost-1").count() == 0);
+    let bounded =
+        requests.all().iter().all(|request| request.tail_lines.is_some() && !request.follow);
+    assert!(
+        bounded && requests.all().iter().filter(|request| request.task == "lost-1").count() == 0
+    );
 }
 
 #[test]
@@ -180,7 +201,9 @@ fn skips_logs_on_request_and_never_overwrites() {
     let line = format!("debug bundle --no-logs -o {}", file.display());
     let (code, _, err) = schedulers.run(&line);
     assert_eq!(code, 0, "{err}");
-    assert!(unpack(&file).keys().all(|name| !name.starts_with("logs/")) && requests.all().is_empty());
+    assert!(
+        unpack(&file).keys().all(|name| !name.starts_with("logs/")) && requests.all().is_empty()
+    );
     assert!(!err.contains("users' data"), "{err}");
     let before = std::fs::read(&file).unwrap();
     let (code, out, err) = schedulers.run(&line);
@@ -191,7 +214,8 @@ fn skips_logs_on_request_and_never_overwrites() {
 #[test]
 fn skips_logs_if_workloads_are_unavailable() {
     let requests = Recorder::default();
-    let script = Script { workloads: Box::new(|_| Err(no_leader())), ..leaky_script(requests.clone()) };
+    let script =
+        Script { workloads: Box::new(|_| Err(no_leader())), ..leaky_script(requests.clone()) };
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("case.tar.gz");
     let line = format!("debug bundle --timeout 1s -o {}", file.display());
@@ -212,7 +236,8 @@ fn writes_no_file_if_cluster_is_unreachable() {
         (Schedulers::new().with_dead_socket(), "unable to connect to any scheduler"),
         (Schedulers::new(), "no cluster found"),
     ] {
-        let output = schedulers.clusterctl("debug bundle").current_dir(dir.path()).output().unwrap();
+        let output =
+            schedulers.clusterctl("debug bundle").current_dir(dir.path()).output().unwrap();
         let err = String::from_utf8(output.stderr).unwrap();
         assert!(
             output.status.code() == Some(1) && err.contains(why) && err.contains("was not written"),
@@ -229,8 +254,12 @@ fn ctrl_c_leaves_nothing_behind() {
     for (sent, code) in [(Signal::INT, 130), (Signal::TERM, 143)] {
         let dir = tempfile::tempdir().unwrap();
         let mut command = schedulers.clusterctl("debug bundle");
-        let child =
-            command.current_dir(dir.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let child = command
+            .current_dir(dir.path())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         let files = || std::fs::read_dir(dir.path()).unwrap().count();
         wait_until(|| files() == 1);
         kill_process(Pid::from_child(&child), sent).unwrap();

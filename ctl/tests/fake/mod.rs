@@ -4,10 +4,11 @@
 
 mod service;
 
-use dray_proto::v1 as wire;
-use service::Fake;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+
+use dray_proto::v1 as wire;
+use service::Fake;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::Status;
@@ -24,10 +25,13 @@ pub(crate) struct Script {
     pub(crate) delete: Handler<wire::DeleteWorkloadRequest, wire::Workload>,
     pub(crate) drain: Handler<wire::DrainNodeRequest, wire::DrainNodeResponse>,
     pub(crate) create_migration: Handler<wire::CreateMigrationRequest, wire::Migration>,
-    pub(crate) create_group: Handler<wire::CreateMigrationGroupRequest, wire::CreateMigrationGroupResponse>,
-    pub(crate) preflight: Handler<wire::PreflightMigrationRequest, wire::PreflightMigrationResponse>,
+    pub(crate) create_group:
+        Handler<wire::CreateMigrationGroupRequest, wire::CreateMigrationGroupResponse>,
+    pub(crate) preflight:
+        Handler<wire::PreflightMigrationRequest, wire::PreflightMigrationResponse>,
     pub(crate) rebalance: Handler<wire::RebalanceRequest, wire::RebalanceResponse>,
-    /// Serves the watches of all kinds, whose requests are alike. Each gets the objects of its kind.
+    /// Serves the watches of all kinds, whose requests are alike. Each gets the objects of its
+    /// kind.
     pub(crate) watch: StreamHandler<wire::WatchTasksRequest, (u64, Watched)>,
     pub(crate) events: Handler<wire::ListEventsRequest, wire::ListEventsResponse>,
     pub(crate) logs: StreamHandler<wire::LogsRequest, wire::LogsResponse>,
@@ -88,8 +92,11 @@ pub(crate) struct Schedulers {
 impl Schedulers {
     /// Creates a cluster directory with no schedulers.
     pub(crate) fn new() -> Schedulers {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(2)
+            .enable_all()
+            .build()
+            .unwrap();
         Schedulers { runtime, dir: tempfile::tempdir().unwrap(), count: 0, mute: Vec::new() }
     }
 
@@ -130,8 +137,8 @@ impl Schedulers {
         self.dir.path()
     }
 
-    /// Builds a `clusterctl` command that targets these schedulers, with the whitespace-separated arguments
-    /// in `line`.
+    /// Builds a `clusterctl` command that targets these schedulers, with the whitespace-separated
+    /// arguments in `line`.
     pub(crate) fn clusterctl(&self, line: &str) -> std::process::Command {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_clusterctl"));
         command.args(line.split_whitespace()).env_clear().env("DRAY_LOCAL_DIR", self.path());

@@ -1,20 +1,22 @@
 //! Routes the fake scheduler's calls to its script. On the wire, every call is a pair of streams.
 
-use super::{Script, Watched, unimplemented};
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
 use dray_api::Object;
 use dray_proto::v1 as wire;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use prost::Message;
-use std::convert::Infallible;
-use std::future::{Ready, ready};
-use std::sync::Arc;
-use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, StreamingService};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
+
+use super::{Script, Watched, unimplemented};
 
 type Stream<T> = BoxStream<'static, Result<T, Status>>;
 type Reply = BoxFuture<'static, http::Response<Body>>;
@@ -28,7 +30,9 @@ macro_rules! watch {
         streamed($call, move |request| {
             let responses = ($script.watch)(request).into_iter().filter_map(|sent| {
                 let (event, object, index) = match sent {
-                    Ok((index, Watched::$kind(object))) => (wire::WatchEventType::Put, Some(object), index),
+                    Ok((index, Watched::$kind(object))) => {
+                        (wire::WatchEventType::Put, Some(object), index)
+                    }
                     Ok((index, Watched::Synced)) => (wire::WatchEventType::Synced, None, index),
                     Ok(_) => return None,
                     Err(status) => return Some(Err(status)),
@@ -94,7 +98,9 @@ fn route(script: Arc<Script>, call: http::Request<Body>) -> Reply {
         "WatchMigrations" => watch!(call, script, Migration, WatchMigrationsResponse),
         "Logs" => streamed(call, move |request| stream::iter((script.logs)(request)).boxed()),
         "Exec" => serve(call, shell),
-        "GetWorkload" => unary(call, |()| Err::<(), _>(Status::not_found("there is no such workload"))),
+        "GetWorkload" => {
+            unary(call, |()| Err::<(), _>(Status::not_found("there is no such workload")))
+        }
         "GetNode" => unary(call, |request: wire::GetNodeRequest| {
             Ok(wire::Node { draining: true, ..wire::Node::named(request.name) })
         }),
@@ -145,7 +151,8 @@ impl<Q, A, F: FnOnce(Streaming<Q>) -> Stream<A>> StreamingService<Q> for Once<F>
 fn shell(requests: Streaming<wire::ExecRequest>) -> Stream<wire::ExecResponse> {
     use wire::exec_request::Message;
     let stdout = |text: String| wire::exec_response::Message::Stdout(text.into());
-    let input = requests.filter_map(|message| ready(message.ok().and_then(|request| request.message)));
+    let input =
+        requests.filter_map(|message| ready(message.ok().and_then(|request| request.message)));
     let output = input.filter_map(move |message| {
         ready(match message {
             Message::Start(start) => {

@@ -1,9 +1,10 @@
 //! Tests that commands send full names, and restrict their lists to the namespace.
 
-use crate::fake::{Recorder, Schedulers, Script};
-use crate::{applied, manifest};
 use dray_api::Object;
 use dray_proto::v1 as wire;
+
+use crate::fake::{Recorder, Schedulers, Script};
+use crate::{applied, manifest};
 
 #[test]
 fn requests_are_for_the_namespace() {
@@ -36,7 +37,8 @@ fn requests_are_for_the_namespace() {
         ("migrate -l a=b", "ListTasks a=b namespace=shop"),
     ] {
         let spy = Recorder::default();
-        let schedulers = Schedulers::new().with(Script { spy: Some(spy.clone()), ..Default::default() });
+        let schedulers =
+            Schedulers::new().with(Script { spy: Some(spy.clone()), ..Default::default() });
         let (_, _, err) = schedulers.run(&format!("-n shop {line}"));
         let is_expected = |call: &String| call.split_whitespace().eq(expected.split(' '));
         assert!(spy.all().iter().any(is_expected), "{line}: {:?} {err}", spy.all());
@@ -48,7 +50,10 @@ fn apply_uses_the_namespace() {
     let script = Script { apply: Box::new(|request| Ok(applied(request))), ..Default::default() };
     let schedulers = Schedulers::new().with(script);
     let file = manifest(&schedulers, &["db"]);
-    assert_eq!(schedulers.run(&format!("apply --no-wait -n shop -f {file}")).1, "workload/db.shop created\n");
+    assert_eq!(
+        schedulers.run(&format!("apply --no-wait -n shop -f {file}")).1,
+        "workload/db.shop created\n"
+    );
 }
 
 #[test]
@@ -56,9 +61,14 @@ fn table_of_all_namespaces_has_a_column_for_them() {
     let tasks = Box::new(|_| {
         let mut task = wire::Task::named("db-0.shop");
         task.metadata_mut().namespace = "shop".into();
-        Ok(wire::ListTasksResponse { items: vec![wire::Task::named("db-0"), task], ..Default::default() })
+        Ok(wire::ListTasksResponse {
+            items: vec![wire::Task::named("db-0"), task],
+            ..Default::default()
+        })
     });
-    let (_, out, _) = Schedulers::new().with(Script { tasks, ..Default::default() }).run("get tasks -A");
-    let rows: Vec<Vec<_>> = out.lines().map(|line| line.split_whitespace().take(2).collect()).collect();
+    let (_, out, _) =
+        Schedulers::new().with(Script { tasks, ..Default::default() }).run("get tasks -A");
+    let rows: Vec<Vec<_>> =
+        out.lines().map(|line| line.split_whitespace().take(2).collect()).collect();
     assert_eq!(rows, [["NAMESPACE", "NAME"], ["default", "db-0"], ["shop", "db-0"]]);
 }

@@ -8,7 +8,12 @@ const TASKS: u32 = 2000;
 #[test]
 fn wait_batches_updates_of_many_tasks() {
     let with_ready = |ready| {
-        Watched::Workload(workload_with("big", ready == TASKS, false, &format!("{ready} of {TASKS} ready")))
+        Watched::Workload(workload_with(
+            "big",
+            ready == TASKS,
+            false,
+            &format!("{ready} of {TASKS} ready"),
+        ))
     };
     let schedulers = Schedulers::new().with(Script {
         apply: Box::new(|request| Ok(applied(request))),
@@ -18,7 +23,8 @@ fn wait_batches_updates_of_many_tasks() {
         }),
         ..Default::default()
     });
-    let (code, _, err) = schedulers.run(&format!("apply -f {} --wait", manifest(&schedulers, &["big"])));
+    let (code, _, err) =
+        schedulers.run(&format!("apply -f {} --wait", manifest(&schedulers, &["big"])));
     assert!(code == 0 && err.ends_with("2000 of 2000 ready\n"), "{err}");
     assert!(err.lines().count() < 200, "{} lines", err.lines().count());
 }

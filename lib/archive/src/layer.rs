@@ -1,25 +1,28 @@
-//! Exports the changes to a container's root filesystem, as a list of paths (`diff`) or as an image layer
-//! (`commit`).
+//! Exports the changes to a container's root filesystem, as a list of paths (`diff`) or as an image
+//! layer (`commit`).
 //!
-//! Both are read from the overlayfs upper directory. That directory excludes everything mounted in the
-//! container, so volumes, tmpfs contents and secrets are never exported.
+//! Both are read from the overlayfs upper directory. That directory excludes everything mounted in
+//! the container, so volumes, tmpfs contents and secrets are never exported.
 
-use crate::overlay::{Difference, differences, is_whiteout};
-use crate::pack::Packer;
-use crate::walk::FileEntry;
-use rustix::fs::{fgetxattr, flistxattr};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{fgetxattr, flistxattr};
 use tar::EntryType;
 
-/// File name prefix that marks a path as deleted in a layer archive (OCI image specification, "Whiteouts").
+use crate::overlay::{Difference, differences, is_whiteout};
+use crate::pack::Packer;
+use crate::walk::FileEntry;
+
+/// File name prefix that marks a path as deleted in a layer archive (OCI image specification,
+/// "Whiteouts").
 const WHITEOUT_PREFIX: &str = ".wh.";
-/// In an OCI layer archive, a file of this name marks its directory as opaque: it hides the directory's
-/// contents in lower layers.
+/// In an OCI layer archive, a file of this name marks its directory as opaque: it hides the
+/// directory's contents in lower layers.
 const OPAQUE_FILE: &str = ".wh..wh..opq";
 /// Kernel limit on the size of an xattr value, and of a file's list of xattr names (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
@@ -31,8 +34,8 @@ pub struct WritableLayer {
     pub upper: OwnedFd,
     /// The unpacked layers of the container image, lowest first.
     pub layers: Vec<PathBuf>,
-    /// Absolute paths that Dray created for the container, such as mount points and `/etc/hosts`. They are
-    /// excluded from exports.
+    /// Absolute paths that Dray created for the container, such as mount points and `/etc/hosts`.
+    /// They are excluded from exports.
     pub injected_paths: Vec<PathBuf>,
 }
 
@@ -48,15 +51,18 @@ pub enum ChangeKind {
 }
 
 impl WritableLayer {
-    /// Lists the container's filesystem changes relative to its container image, keyed by absolute path.
+    /// Lists the container's filesystem changes relative to its container image, keyed by absolute
+    /// path.
     pub fn changes(&self) -> io::Result<BTreeMap<PathBuf, ChangeKind>> {
         let mut changes = BTreeMap::new();
         self.visit(|Difference { path, entry, image, replaces }| {
             let path = Path::new("/").join(path);
             if let Some(image) = image.filter(|_| replaces) {
-                // Entries that are still visible in the container are visited next, which overwrites this
-                // status.
-                changes.extend(image.names()?.iter().map(|name| (path.join(name), ChangeKind::Deleted)));
+                // Entries that are still visible in the container are visited next, which
+                // overwrites this status.
+                changes.extend(
+                    image.names()?.iter().map(|name| (path.join(name), ChangeKind::Deleted)),
+                );
             }
             let change = if image.is_some() { ChangeKind::Changed } else { ChangeKind::Added };
             changes.insert(path, if is_whiteout(entry) { ChangeKind::Deleted } else { change });
@@ -80,13 +86,14 @@ impl WritableLayer {
         let top = FileEntry::open(self.upper.as_fd(), Path::new("."))?;
         differences(&top, &self.layers, &mut |difference| {
             let absolute = Path::new("/").join(difference.path);
-            let is_provided = self.injected_paths.iter().any(|provided| absolute.starts_with(provided));
+            let is_provided =
+                self.injected_paths.iter().any(|provided| absolute.starts_with(provided));
             if is_provided { Ok(()) } else { visit(difference) }
         })
     }
 
-    /// Removes directories from `changes` that changed only because Dray created a path below them, such as a
-    /// mount point or `/etc/hosts`.
+    /// Removes directories from `changes` that changed only because Dray created a path below them,
+    /// such as a mount point or `/etc/hosts`.
     fn drop_injected_parents(&self, changes: &mut BTreeMap<PathBuf, ChangeKind>) {
         for parent in self.injected_paths.iter().flat_map(|provided| provided.ancestors()) {
             let next = changes.range(parent.to_owned()..).nth(1);
@@ -111,9 +118,9 @@ fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> 
         return packer.add_empty(&path.with_file_name(marker), &entry.stat, EntryType::Regular);
     }
     let records = entry.file().map(attribute_records).transpose()?.unwrap_or_default();
-    packer
-        .archive
-        .append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
+    packer.archive.append_pax_extensions(
+        records.iter().map(|(key, value)| (key.as_str(), value.as_slice())),
+    )?;
     packer.add(path, entry)?;
     if replaces && image.is_some() {
         packer.add_empty(&path.join(OPAQUE_FILE), &entry.stat, EntryType::Regular)?;
@@ -121,14 +128,16 @@ fn add_to_layer(packer: &mut Packer<impl Write>, difference: Difference<'_>) -> 
     Ok(())
 }
 
-/// Returns a file's xattrs as PAX records, excluding those of overlayfs and of the node's security modules.
+/// Returns a file's xattrs as PAX records, excluding those of overlayfs and of the node's security
+/// modules.
 fn attribute_records(file: &File) -> io::Result<Vec<(String, Vec<u8>)>> {
     let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
     let length = flistxattr(file, &mut buffer[..])?;
     let names = String::from_utf8_lossy(&buffer[..length]).into_owned();
     let kept = ["user.", "security.capability", "system.posix_acl_"];
     let mut records = Vec::new();
-    for name in names.split('\0').filter(|name| kept.iter().any(|prefix| name.starts_with(prefix))) {
+    for name in names.split('\0').filter(|name| kept.iter().any(|prefix| name.starts_with(prefix)))
+    {
         let length = fgetxattr(file, name, &mut buffer[..])?;
         records.push((format!("SCHILY.xattr.{name}"), buffer[..length].to_vec()));
     }

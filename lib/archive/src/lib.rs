@@ -1,9 +1,9 @@
 //! Packs and unpacks container files as tar archives, for `clusterctl cp`, `diff` and `commit`.
 //!
-//! Both directory trees and archives are untrusted: a container can swap a directory for a symlink while the
-//! tree is read or written. Paths are therefore resolved one component at a time from an open directory,
-//! without following symlinks. The `tar` crate is used only for the format, because its directory helpers are
-//! path-based.
+//! Both directory trees and archives are untrusted: a container can swap a directory for a symlink
+//! while the tree is read or written. Paths are therefore resolved one component at a time from an
+//! open directory, without following symlinks. The `tar` crate is used only for the format, because
+//! its directory helpers are path-based.
 
 #![forbid(unsafe_code)]
 
@@ -15,12 +15,12 @@ mod tests;
 mod unpack;
 mod walk;
 
+use std::io;
+use std::path::Path;
+
 pub use layer::{ChangeKind, WritableLayer};
 pub use pack::{pack, top_name};
 pub use unpack::{Destination, unpack};
-
-use std::io;
-use std::path::Path;
 
 /// Returns a `map_err` adapter that prefixes the error message with `path`.
 fn with_path<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> io::Error {

@@ -1,12 +1,10 @@
-//! Reads overlayfs layers with the kernel's merge semantics (`Documentation/filesystems/overlayfs.rst`).
+//! Reads overlayfs layers with the kernel's merge semantics
+//! (`Documentation/filesystems/overlayfs.rst`).
 //!
-//! Overlayfs marks a deleted file with a 0:0 device, a *whiteout*. A directory that replaced another one is
-//! *opaque*. A renamed image directory has a *redirect* to its old path, and its files stay in the lower
-//! layers.
+//! Overlayfs marks a deleted file with a 0:0 device, a *whiteout*. A directory that replaced
+//! another one is *opaque*. A renamed image directory has a *redirect* to its old path, and its
+//! files stay in the lower layers.
 
-use crate::walk::{FileContent, FileEntry, check_depth, names, walk_tree};
-use crate::with_path;
-use rustix::fs::{CWD, FileType, fgetxattr};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -15,6 +13,11 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
+use rustix::fs::{CWD, FileType, fgetxattr};
+
+use crate::walk::{FileContent, FileEntry, check_depth, names, walk_tree};
+use crate::with_path;
+
 /// A path at which the container's filesystem differs from its image.
 pub(crate) struct Difference<'a> {
     pub(crate) path: &'a Path,
@@ -22,21 +25,21 @@ pub(crate) struct Difference<'a> {
     pub(crate) entry: &'a FileEntry,
     /// The container image's file or directory at this path, if any.
     pub(crate) image: Option<&'a LowerEntry>,
-    /// Whether this is a directory that hides the container image's directory at the same path. Everything in
-    /// it is then reported as a difference too.
+    /// Whether this is a directory that hides the container image's directory at the same path.
+    /// Everything in it is then reported as a difference too.
     pub(crate) replaces: bool,
 }
 
 type DifferenceVisitor<'v> = dyn FnMut(Difference<'_>) -> io::Result<()> + 'v;
 
-/// A file or directory in a container image's layers (the overlayfs lower layers). The layers are immutable,
-/// so accessing it by path is free of symlink races.
+/// A file or directory in a container image's layers (the overlayfs lower layers). The layers are
+/// immutable, so accessing it by path is free of symlink races.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct LowerEntry {
     /// The file or directory in the highest container image layer that has it.
     top: PathBuf,
-    /// The directories of the container image layers that overlayfs merges at this path, highest first. Empty
-    /// for a file.
+    /// The directories of the container image layers that overlayfs merges at this path, highest
+    /// first. Empty for a file.
     directories: Vec<PathBuf>,
 }
 
@@ -44,8 +47,8 @@ pub(crate) struct LowerEntry {
 struct MergedDir {
     /// The container image's file or directory at this directory's path.
     image: LowerEntry,
-    /// The container image's contents that are visible in this directory, after applying overlayfs opaque
-    /// markers and redirects.
+    /// The container image's contents that are visible in this directory, after applying overlayfs
+    /// opaque markers and redirects.
     shown: LowerEntry,
     /// Whether this directory hides the container image's directory at the same path.
     replaces: bool,
@@ -57,7 +60,8 @@ pub(crate) fn differences(
     layers: &[PathBuf],
     visit: &mut DifferenceVisitor<'_>,
 ) -> io::Result<()> {
-    let root = LowerEntry { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
+    let root =
+        LowerEntry { top: PathBuf::new(), directories: layers.iter().rev().cloned().collect() };
     // Stack of directories from the root to the current one.
     let mut above = vec![MergedDir { image: root.clone(), shown: root.clone(), replaces: false }];
     walk_tree(upper, Path::new(""), &mut |path, entry| {
@@ -80,9 +84,14 @@ pub(crate) fn differences(
     })
 }
 
-/// Resolves which of the container image's contents are visible in an overlayfs upper-layer directory,
-/// honoring opaque markers and redirects.
-fn shown_in(directory: &File, name: &OsStr, parent: &LowerEntry, root: &LowerEntry) -> Option<LowerEntry> {
+/// Resolves which of the container image's contents are visible in an overlayfs upper-layer
+/// directory, honoring opaque markers and redirects.
+fn shown_in(
+    directory: &File,
+    name: &OsStr,
+    parent: &LowerEntry,
+    root: &LowerEntry,
+) -> Option<LowerEntry> {
     if is_opaque(directory) {
         return None;
     }
@@ -94,8 +103,8 @@ fn shown_in(directory: &File, name: &OsStr, parent: &LowerEntry, root: &LowerEnt
     })
 }
 
-/// Visits the container image's files inside a directory that the container renamed, except those in the
-/// sorted list `covered`.
+/// Visits the container image's files inside a directory that the container renamed, except those
+/// in the sorted list `covered`.
 fn visit_renamed(
     parent: &Path,
     merged: &MergedDir,
@@ -110,7 +119,12 @@ fn visit_renamed(
         let found = FileEntry::open(CWD, &shown.top).map_err(with_path(&path))?;
         let replaces = !shown.directories.is_empty();
         visit(Difference { path: &path, entry: &found, image: image.as_ref(), replaces })?;
-        visit_renamed(&path, &MergedDir { image: image.unwrap_or_default(), shown, replaces }, &[], visit)?;
+        visit_renamed(
+            &path,
+            &MergedDir { image: image.unwrap_or_default(), shown, replaces },
+            &[],
+            visit,
+        )?;
     }
     Ok(())
 }
@@ -126,7 +140,8 @@ impl LowerEntry {
                 let is_whiteout = found.file_type().is_char_device() && found.rdev() == 0;
                 return (!is_whiteout).then_some(LowerEntry { top: path, directories });
             }
-            let is_last = !found.is_dir() || File::open(&path).is_ok_and(|directory| is_opaque(&directory));
+            let is_last =
+                !found.is_dir() || File::open(&path).is_ok_and(|directory| is_opaque(&directory));
             directories.extend(found.is_dir().then_some(path));
             if is_last {
                 break;
@@ -147,7 +162,8 @@ impl LowerEntry {
 }
 
 pub(crate) fn is_whiteout(found: &FileEntry) -> bool {
-    matches!(found.content, FileContent::Special(FileType::CharacterDevice)) && found.stat.st_rdev == 0
+    matches!(found.content, FileContent::Special(FileType::CharacterDevice))
+        && found.stat.st_rdev == 0
 }
 
 fn is_opaque(directory: &File) -> bool {

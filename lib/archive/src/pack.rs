@@ -1,16 +1,18 @@
 //! Packs files into a tar archive.
 
-use crate::walk::{FileContent, FileEntry, walk_tree};
-use crate::with_path;
-use rustix::fs::{CWD, FileType, Stat, major, minor};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{CWD, FileType, Stat, major, minor};
 use tar::{Builder, EntryType, Header};
 
-/// Returns the name under which the path `source` is stored at the top of its tar archive. Empty if only a
-/// directory's contents are copied, as in `/etc/.`.
+use crate::walk::{FileContent, FileEntry, walk_tree};
+use crate::with_path;
+
+/// Returns the name under which the path `source` is stored at the top of its tar archive. Empty if
+/// only a directory's contents are copied, as in `/etc/.`.
 #[must_use]
 pub fn top_name(source: &str) -> &str {
     match source.trim_end_matches('/').rsplit('/').next() {
@@ -19,17 +21,20 @@ pub fn top_name(source: &str) -> &str {
     }
 }
 
-/// Packs a file or directory into a tar archive, under its [`top_name`]. If `source` is a symlink and
-/// `follow_link` is set, packs the link's target instead.
+/// Packs a file or directory into a tar archive, under its [`top_name`]. If `source` is a symlink
+/// and `follow_link` is set, packs the link's target instead.
 pub fn pack(source: &str, follow_link: bool, archive: impl Write) -> io::Result<()> {
     let name = Path::new(top_name(source));
     let source = Path::new(source);
-    let path =
-        if follow_link { source.canonicalize().map_err(with_path(source))? } else { source.to_owned() };
+    let path = if follow_link {
+        source.canonicalize().map_err(with_path(source))?
+    } else {
+        source.to_owned()
+    };
     let top = FileEntry::open(CWD, &path).map_err(with_path(source))?;
     if top.is_procfs_or_sysfs() || matches!(top.content, FileContent::Special(_)) {
-        let refusal =
-            "cannot copy devices, pipes, sockets or files in /proc and /sys; use `cat` to read them";
+        let refusal = "cannot copy devices, pipes, sockets or files in /proc and /sys; use `cat` \
+                       to read them";
         return Err(with_path(source)(io::Error::other(refusal)));
     }
     let mut packer = Packer::new(archive);
@@ -53,7 +58,11 @@ impl<W: Write> Packer<W> {
     }
 
     /// Adds one file to the tar archive. Sockets are skipped because tar cannot represent them.
-    pub(crate) fn add(&mut self, path: &Path, FileEntry { stat, content }: &FileEntry) -> io::Result<()> {
+    pub(crate) fn add(
+        &mut self,
+        path: &Path,
+        FileEntry { stat, content }: &FileEntry,
+    ) -> io::Result<()> {
         match content {
             FileContent::Regular(file) => self.add_regular(path, stat, file),
             FileContent::Link(target) => {
@@ -61,14 +70,23 @@ impl<W: Write> Packer<W> {
             }
             FileContent::Directory(_) => self.add_empty(path, stat, EntryType::Directory),
             FileContent::Special(FileType::Fifo) => self.add_empty(path, stat, EntryType::Fifo),
-            FileContent::Special(FileType::CharacterDevice) => self.add_empty(path, stat, EntryType::Char),
-            FileContent::Special(FileType::BlockDevice) => self.add_empty(path, stat, EntryType::Block),
+            FileContent::Special(FileType::CharacterDevice) => {
+                self.add_empty(path, stat, EntryType::Char)
+            }
+            FileContent::Special(FileType::BlockDevice) => {
+                self.add_empty(path, stat, EntryType::Block)
+            }
             FileContent::Special(_socket) => Ok(()),
         }
     }
 
     /// Adds a tar entry without content, such as a directory or device.
-    pub(crate) fn add_empty(&mut self, path: &Path, stat: &Stat, kind: EntryType) -> io::Result<()> {
+    pub(crate) fn add_empty(
+        &mut self,
+        path: &Path,
+        stat: &Stat,
+        kind: EntryType,
+    ) -> io::Result<()> {
         let mut header = header(stat, kind);
         header.set_device_major(major(stat.st_rdev))?;
         header.set_device_minor(minor(stat.st_rdev))?;
@@ -77,14 +95,16 @@ impl<W: Write> Packer<W> {
 
     fn add_regular(&mut self, path: &Path, stat: &Stat, file: &File) -> io::Result<()> {
         if stat.st_nlink > 1 {
-            let first = self.linked.entry((stat.st_dev, stat.st_ino)).or_insert_with(|| path.to_owned());
+            let first =
+                self.linked.entry((stat.st_dev, stat.st_ino)).or_insert_with(|| path.to_owned());
             if first != path {
                 return self.archive.append_link(&mut header(stat, EntryType::Link), path, first);
             }
         }
         let mut header = header(stat, EntryType::Regular);
         header.set_size(stat.st_size.unsigned_abs());
-        // Write exactly the size in the header. Any other length would corrupt the following entries.
+        // Write exactly the size in the header. Any other length would corrupt the following
+        // entries.
         let mut content = file.take(stat.st_size.unsigned_abs());
         self.archive.append_data(&mut header, path, &mut content)?;
         match content.limit() {
@@ -98,8 +118,8 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Builds a tar header with numeric owners only. Resolving user names would load libraries from the container
-/// (CVE-2019-14271).
+/// Builds a tar header with numeric owners only. Resolving user names would load libraries from the
+/// container (CVE-2019-14271).
 fn header(stat: &Stat, kind: EntryType) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);

@@ -1,13 +1,16 @@
-use super::*;
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
+
 use tar::EntryType::{self, Char, Directory, Link, Regular, Symlink};
+
+use super::*;
 
 fn to<'a>(path: &'a Path, name: &'a str) -> Destination<'a> {
     Destination { path, name, owners: false, set_id: false }
 }
 
-/// Builds an archive from (type, path, link target) entries, bypassing the `tar` crate's path validation.
+/// Builds an archive from (type, path, link target) entries, bypassing the `tar` crate's path
+/// validation.
 fn forged(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
     let mut archive = tar::Builder::new(Vec::new());
     for (kind, path, target) in entries {
@@ -66,7 +69,14 @@ fn malicious_archive_cannot_escape_destination() {
         (&[(Regular, "logs/../victim", "")], false),
         (&[(Regular, "/logs/victim", "")], false),
         (&[(Symlink, "logs", "."), (Regular, "logs/victim", "")], false),
-        (&[(Symlink, "logs/a", "."), (Symlink, "logs/b", "a/.."), (Regular, "logs/b/victim", "")], false),
+        (
+            &[
+                (Symlink, "logs/a", "."),
+                (Symlink, "logs/b", "a/.."),
+                (Regular, "logs/b/victim", ""),
+            ],
+            false,
+        ),
         (&[(Symlink, "logs/a", ".."), (Directory, "logs/a", "")], false),
         (&[(Link, "logs/a", "victim")], false),
         (&[(Symlink, "logs/a", ".."), (Link, "logs/b", "logs/a/victim")], false),

@@ -1,33 +1,37 @@
 //! Extracts a tar archive without writing outside the requested destination.
 //!
-//! The archive may be malicious (see `kubectl cp`'s CVE-2019-1002101, CVE-2019-11249 and CVE-2019-11251), so:
+//! The archive may be malicious (see `kubectl cp`'s CVE-2019-1002101, CVE-2019-11249 and
+//! CVE-2019-11251), so:
 //!
 //! - Every entry must be under the requested top-level name and must not contain `..`.
 //! - Symlinks are created but never followed.
 //! - Existing files are never opened. A new file is renamed over the old one once it is complete.
 //! - Existing directories keep their owner and mode.
 
-use crate::walk::open_without_magic;
-use crate::with_path;
-use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fchown, linkat, mkdirat, openat, renameat,
-    statat, symlinkat, unlinkat,
-};
-use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, SystemTime};
+
+use rustix::fs::{
+    AtFlags, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fchown, linkat, mkdirat, openat,
+    renameat, statat, symlinkat, unlinkat,
+};
+use rustix::io::Errno;
 use tar::{Archive, Entry, EntryType, Header};
+
+use crate::walk::open_without_magic;
+use crate::with_path;
 
 /// Where and how an archive is unpacked.
 #[derive(Debug, Clone, Copy)]
 pub struct Destination<'a> {
     /// As in cp(1): an existing directory to copy into, or else the path of the copy.
     pub path: &'a Path,
-    /// The name of the copied file or directory at the top of the tar archive (see [`crate::top_name`]).
+    /// The name of the copied file or directory at the top of the tar archive (see
+    /// [`crate::top_name`]).
     pub name: &'a str,
     /// Whether to apply the owners recorded in the archive.
     pub owners: bool,
@@ -38,8 +42,8 @@ pub struct Destination<'a> {
 /// Unpacks an archive. Devices and named pipes are skipped, and their paths are returned.
 ///
 /// # Errors
-/// Fails if the archive is corrupt or escapes the destination, or if a file cannot be created. Files already
-/// extracted are kept.
+/// Fails if the archive is corrupt or escapes the destination, or if a file cannot be created.
+/// Files already extracted are kept.
 pub fn unpack(archive: impl Read, to: Destination<'_>) -> io::Result<Vec<PathBuf>> {
     let mut tree = Unpacker::open(to).map_err(with_path(to.path))?;
     let mut archive = Archive::new(archive);
@@ -58,16 +62,16 @@ struct Unpacker<'a> {
     to: Destination<'a>,
     /// The directory to extract into.
     root: File,
-    /// The name that the extracted file or directory gets inside `root`. Empty if a directory's contents go
-    /// directly into `root`.
+    /// The name that the extracted file or directory gets inside `root`. Empty if a directory's
+    /// contents go directly into `root`.
     top: PathBuf,
-    /// Whether the destination ends with a slash and does not exist, which requires the source to be a
-    /// directory.
+    /// Whether the destination ends with a slash and does not exist, which requires the source to
+    /// be a directory.
     wants_directory: bool,
     /// Temporary name under which each file is written before it is renamed into place.
     temporary: String,
-    /// Directories that the extraction created. Their modes are applied last, because a mode may forbid
-    /// writing.
+    /// Directories that the extraction created. Their modes are applied last, because a mode may
+    /// forbid writing.
     directories: Vec<(PathBuf, Header)>,
     skipped: Vec<PathBuf>,
 }
@@ -76,10 +80,13 @@ impl<'a> Unpacker<'a> {
     fn open(to: Destination<'a>) -> io::Result<Unpacker<'a>> {
         // An earlier copy from the container may have planted this symlink.
         if to.path.is_symlink() {
-            return Err(io::Error::other("destination is a symbolic link; specify its target instead"));
+            return Err(io::Error::other(
+                "destination is a symbolic link; specify its target instead",
+            ));
         }
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let open = |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
+        let open =
+            |dir: &Path| open_without_magic(rustix::fs::CWD, &Path::new(".").join(dir), flags);
         if to.name.is_empty() && !to.path.is_dir() {
             let (parent, name) = to.path.parent().zip(to.path.file_name()).ok_or(Errno::NOENT)?;
             mkdirat(open(parent)?, name, Mode::from_raw_mode(0o777))?;
@@ -92,7 +99,8 @@ impl<'a> Unpacker<'a> {
             to,
             root: open(root)?.into(),
             top: top.into(),
-            wants_directory: root != to.path && to.path.as_os_str().as_encoded_bytes().ends_with(b"/"),
+            wants_directory: root != to.path
+                && to.path.as_os_str().as_encoded_bytes().ends_with(b"/"),
             temporary: format!(".dray-cp-{:016x}", RandomState::new().hash_one(())),
             directories: Vec::new(),
             skipped: Vec::new(),
@@ -117,11 +125,13 @@ impl<'a> Unpacker<'a> {
         let plain: PathBuf = named.components().filter(|part| *part != Component::CurDir).collect();
         let is_plain = plain.components().all(|part| matches!(part, Component::Normal(_)));
         let rest = plain.strip_prefix(self.to.name).ok().filter(|_| is_plain);
-        let rest = rest.ok_or_else(|| io::Error::other("archive entry is outside the path being copied"))?;
+        let rest =
+            rest.ok_or_else(|| io::Error::other("archive entry is outside the path being copied"))?;
         Ok(self.top.iter().chain(rest).collect())
     }
 
-    /// Opens the parent directory of `path`, creating missing directories, and returns it with the file name.
+    /// Opens the parent directory of `path`, creating missing directories, and returns it with the
+    /// file name.
     fn parent(&self, path: &Path) -> io::Result<(File, OsString)> {
         let mut names = path.iter();
         let last = names.next_back().ok_or(Errno::ISDIR)?;
@@ -147,13 +157,18 @@ impl<'a> Unpacker<'a> {
     /// Creates a file or link under the temporary name, then renames it to `path`.
     fn replace(&self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
         if self.wants_directory && path == self.top {
-            return Err(io::Error::other(format!("directory {} not found", self.to.path.display())));
+            return Err(io::Error::other(format!(
+                "directory {} not found",
+                self.to.path.display()
+            )));
         }
         let (parent, name) = self.parent(path)?;
-        let old =
-            statat(&parent, &name, AtFlags::SYMLINK_NOFOLLOW).map(|old| FileType::from_raw_mode(old.st_mode));
+        let old = statat(&parent, &name, AtFlags::SYMLINK_NOFOLLOW)
+            .map(|old| FileType::from_raw_mode(old.st_mode));
         if old.is_ok_and(|old| !matches!(old, FileType::RegularFile | FileType::Symlink)) {
-            return Err(io::Error::other("cannot overwrite a directory or special file with a file"));
+            return Err(io::Error::other(
+                "cannot overwrite a directory or special file with a file",
+            ));
         }
         let made = self
             .create_temporary(&parent, entry)
@@ -177,7 +192,8 @@ impl<'a> Unpacker<'a> {
             }
             _regular => {
                 let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                let mut file = File::from(openat(parent, &self.temporary, flags, Mode::RUSR | Mode::WUSR)?);
+                let mut file =
+                    File::from(openat(parent, &self.temporary, flags, Mode::RUSR | Mode::WUSR)?);
                 if io::copy(entry, &mut file)? != entry.size() {
                     return Err(io::Error::other("unexpected end of archive"));
                 }
@@ -207,8 +223,11 @@ impl<'a> Unpacker<'a> {
 
     fn finish(self) -> io::Result<Vec<PathBuf>> {
         for (path, header) in self.directories.iter().rev() {
-            let directory = self.parent(path).and_then(|(parent, name)| open_directory(&parent, &name));
-            directory.and_then(|directory| self.set_metadata(&directory, header)).map_err(with_path(path))?;
+            let directory =
+                self.parent(path).and_then(|(parent, name)| open_directory(&parent, &name));
+            directory
+                .and_then(|directory| self.set_metadata(&directory, header))
+                .map_err(with_path(path))?;
         }
         Ok(self.skipped)
     }

@@ -1,16 +1,19 @@
 //! Walks a directory tree safely while an untrusted process may be modifying it.
 
-use crate::with_path;
-use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat, fstatfs, openat2, readlinkat, statat,
-};
-use rustix::io::Errno;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{
+    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat, fstat, fstatfs, openat2, readlinkat,
+    statat,
+};
+use rustix::io::Errno;
+
+use crate::with_path;
 
 /// Maximum directory nesting depth. Each level uses a file descriptor and stack space.
 const DEPTH_MAX: usize = 256;
@@ -35,19 +38,22 @@ impl FileEntry {
     pub(crate) fn open(parent: BorrowedFd<'_>, name: &Path) -> Result<FileEntry, Errno> {
         let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let content = match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory | FileType::RegularFile => return FileEntry::open_content(parent, name),
-            FileType::Symlink => {
-                FileContent::Link(OsString::from_vec(readlinkat(parent, name, [])?.into_bytes()).into())
+            FileType::Directory | FileType::RegularFile => {
+                return FileEntry::open_content(parent, name);
             }
+            FileType::Symlink => FileContent::Link(
+                OsString::from_vec(readlinkat(parent, name, [])?.into_bytes()).into(),
+            ),
             other => FileContent::Special(other),
         };
         Ok(FileEntry { stat, content })
     }
 
-    /// Opens a file or directory and stats the descriptor, because `name` may have been replaced since the
-    /// first stat.
+    /// Opens a file or directory and stats the descriptor, because `name` may have been replaced
+    /// since the first stat.
     fn open_content(parent: BorrowedFd<'_>, name: &Path) -> Result<FileEntry, Errno> {
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let flags =
+            OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
         let file = File::from(open_without_magic(parent, name, flags)?);
         let stat = fstat(&file)?;
         let content = match FileType::from_raw_mode(stat.st_mode) {
@@ -66,16 +72,16 @@ impl FileEntry {
         }
     }
 
-    /// Whether the file is on procfs or sysfs. Such files don't report their true size, which tar needs in
-    /// advance.
+    /// Whether the file is on procfs or sysfs. Such files don't report their true size, which tar
+    /// needs in advance.
     pub(crate) fn is_procfs_or_sysfs(&self) -> bool {
         let system = self.file().and_then(|file| fstatfs(file).ok());
         system.is_some_and(|system| matches!(system.f_type, 0x9fa0 | 0x6265_6572))
     }
 }
 
-/// Opens a path without following magic links such as `/proc/1/root`, which may lead into another container
-/// of the task.
+/// Opens a path without following magic links such as `/proc/1/root`, which may lead into another
+/// container of the task.
 pub(crate) fn open_without_magic(
     parent: BorrowedFd<'_>,
     path: &Path,
@@ -87,7 +93,9 @@ pub(crate) fn open_without_magic(
 /// Rejects a path nested so deeply that the walk could overflow the stack.
 pub(crate) fn check_depth(path: &Path) -> io::Result<()> {
     if path.components().count() > DEPTH_MAX {
-        return Err(with_path(path)(io::Error::other(format!("directory depth exceeds {DEPTH_MAX}"))));
+        return Err(with_path(path)(io::Error::other(format!(
+            "directory depth exceeds {DEPTH_MAX}"
+        ))));
     }
     Ok(())
 }

@@ -1,22 +1,25 @@
-//! Decides what a backup schedule may give to restic. Its author must not be able to run a program or open a file
-//! on the scheduler's machine, or to use that machine's cloud credentials.
+//! Decides what a backup schedule may give to restic. Its author must not be able to run a program
+//! or open a file on the scheduler's machine, or to use that machine's cloud credentials.
 
-use crate::error::BackupError;
-use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+
+use percent_encoding::percent_decode_str;
+
+use crate::error::BackupError;
 
 pub(crate) type Environment = BTreeMap<String, String>;
 
 /// The variables that a secret may set. None of them names a file or a command.
 const ALLOWED: &str = "RESTIC_PASSWORD RESTIC_REST_USERNAME RESTIC_REST_PASSWORD \
-    AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN AWS_DEFAULT_REGION B2_ACCOUNT_ID B2_ACCOUNT_KEY \
-    AZURE_ACCOUNT_NAME AZURE_ACCOUNT_KEY AZURE_ACCOUNT_SAS OS_AUTH_URL OS_REGION_NAME OS_USERNAME OS_PASSWORD \
-    OS_USER_DOMAIN_NAME OS_PROJECT_NAME OS_PROJECT_DOMAIN_NAME OS_APPLICATION_CREDENTIAL_ID \
-    OS_APPLICATION_CREDENTIAL_SECRET";
+                       AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN \
+                       AWS_DEFAULT_REGION B2_ACCOUNT_ID B2_ACCOUNT_KEY AZURE_ACCOUNT_NAME \
+                       AZURE_ACCOUNT_KEY AZURE_ACCOUNT_SAS OS_AUTH_URL OS_REGION_NAME OS_USERNAME \
+                       OS_PASSWORD OS_USER_DOMAIN_NAME OS_PROJECT_NAME OS_PROJECT_DOMAIN_NAME \
+                       OS_APPLICATION_CREDENTIAL_ID OS_APPLICATION_CREDENTIAL_SECRET";
 
-/// A repository's prefix, and the variables of which it needs one. Without its keys, restic would look for the
-/// machine's.
+/// A repository's prefix, and the variables of which it needs one. Without its keys, restic would
+/// look for the machine's.
 const REQUIRED: [(&str, &[&str]); 4] = [
     ("", &["RESTIC_PASSWORD"]),
     ("s3:", &["AWS_ACCESS_KEY_ID"]),
@@ -35,36 +38,50 @@ pub(crate) fn from_secret(
                 "the secret's key {key} is not allowed for backups; remove it (see docs/data.md)"
             ));
         }
-        let text = String::from_utf8(value).map_err(|_| format!("the secret's key {key} must be text"))?;
+        let text =
+            String::from_utf8(value).map_err(|_| format!("the secret's key {key} must be text"))?;
         // restic ignores the line break at the end of a password file, too.
         Ok((key, text.trim().to_owned()))
     };
-    let variables =
-        secret.into_iter().map(variable).collect::<Result<Environment, _>>().map_err(BackupError::Usage)?;
+    let variables = secret
+        .into_iter()
+        .map(variable)
+        .collect::<Result<Environment, _>>()
+        .map_err(BackupError::Usage)?;
     let is_set = |key: &&str| variables.get(*key).is_some_and(|value| !value.is_empty());
-    match REQUIRED.iter().find(|(prefix, keys)| location.starts_with(prefix) && !keys.iter().any(is_set)) {
-        Some((_, keys)) => Err(BackupError::Usage(format!("the secret needs the key {}", keys.join(" or ")))),
+    match REQUIRED
+        .iter()
+        .find(|(prefix, keys)| location.starts_with(prefix) && !keys.iter().any(is_set))
+    {
+        Some((_, keys)) => {
+            Err(BackupError::Usage(format!("the secret needs the key {}", keys.join(" or "))))
+        }
         None => Ok(variables),
     }
 }
 
-/// Refuses a local repository unless it is directly in one of `dirs`, so that it can't be inside another repository.
+/// Refuses a local repository unless it is directly in one of `dirs`, so that it can't be inside
+/// another repository.
 pub(crate) fn check_directory(location: &str, dirs: &[PathBuf]) -> Result<(), BackupError> {
     let path = Path::new(location);
-    let is_allowed = path.file_name().is_some() && dirs.iter().any(|dir| path.parent() == Some(dir));
+    let is_allowed =
+        path.file_name().is_some() && dirs.iter().any(|dir| path.parent() == Some(dir));
     if is_allowed || !path.is_absolute() {
         return Ok(());
     }
     Err(BackupError::Usage(format!(
-        "{location} is not directly in one of the scheduler's backup_dirs {dirs:?}; change the repository or scheduler.toml"
+        "{location} is not directly in one of the scheduler's backup_dirs {dirs:?}; change the \
+         repository or scheduler.toml"
     )))
 }
 
-/// Removes a secret's values from restic's output. A value of a few characters would match by chance.
+/// Removes a secret's values from restic's output. A value of a few characters would match by
+/// chance.
 pub(crate) fn redact(text: &str, secret: &Environment) -> String {
     let mut values: Vec<&String> = secret.values().filter(|value| value.len() > 3).collect();
     values.sort_by_key(|value| std::cmp::Reverse(value.len()));
-    let hide_values = |text: String| values.iter().fold(text, |text, value| text.replace(*value, "***"));
+    let hide_values =
+        |text: String| values.iter().fold(text, |text, value| text.replace(*value, "***"));
 
     // Clients reorder and encode what they put into URLs.
     let text = hide_values(text.into());
@@ -91,7 +108,10 @@ mod tests {
     use super::*;
 
     fn environment(location: &str, keys: &[&str]) -> Result<Environment, BackupError> {
-        from_secret(location, keys.iter().map(|key| ((*key).to_owned(), b"hunter2\n".to_vec())).collect())
+        from_secret(
+            location,
+            keys.iter().map(|key| ((*key).to_owned(), b"hunter2\n".to_vec())).collect(),
+        )
     }
 
     #[test]
@@ -112,8 +132,10 @@ mod tests {
 
     #[test]
     fn reordered_and_encoded_values_are_redacted() {
-        let secret =
-            [("AZURE_ACCOUNT_SAS", "sv=2020&sig=CANARY%2Fsas&se=2030"), ("OS_PASSWORD", "CANARY/a b")];
+        let secret = [
+            ("AZURE_ACCOUNT_SAS", "sv=2020&sig=CANARY%2Fsas&se=2030"),
+            ("OS_PASSWORD", "CANARY/a b"),
+        ];
         let secret = secret.map(|(key, value)| (key.into(), value.into())).into();
 
         for (text, redacted) in [
@@ -144,9 +166,14 @@ mod tests {
         for fine in ["/mnt/backup/shop", "/mnt/backup/shop/", "s3:host/bucket"] {
             assert_eq!(check_directory(fine, &dirs), Ok(()));
         }
-        for refused in
-            ["/", "/mnt/backup", "/mnt/backup/.", "/mnt/backup/..", "/mnt/backup2/a", "/mnt/backup/shop/keys"]
-        {
+        for refused in [
+            "/",
+            "/mnt/backup",
+            "/mnt/backup/.",
+            "/mnt/backup/..",
+            "/mnt/backup2/a",
+            "/mnt/backup/shop/keys",
+        ] {
             assert!(check_directory(refused, &dirs).is_err(), "{refused}");
         }
         assert!(check_directory("/mnt/backup/shop", &[]).is_err());

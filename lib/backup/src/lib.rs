@@ -1,4 +1,5 @@
-//! Stores volumes in a restic repository, for `clusterctl volume backup` and for the schedulers' backup schedules.
+//! Stores volumes in a restic repository, for `clusterctl volume backup` and for the schedulers'
+//! backup schedules.
 //!
 //! restic provides encryption, incremental storage, and backends such as local directories and S3.
 

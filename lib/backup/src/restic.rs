@@ -1,19 +1,21 @@
 //! Runs restic. Dropping any future or value of this module kills its process.
 
-use crate::environment::{self, Environment};
-use crate::error::BackupError;
-use crate::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, Volumes};
-use dray_linux::clock::unix_ms;
-use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::process::Stdio;
 use std::time::Duration;
+
+use dray_linux::clock::unix_ms;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
+
+use crate::environment::{self, Environment};
+use crate::error::BackupError;
+use crate::snapshots::{BackupGroup, ResticSnapshot, RetentionPolicy, Volumes};
 
 /// The restic host name that distinguishes Dray's backups from others in the repository.
 const HOST: &str = "dray";
@@ -24,11 +26,13 @@ const OUTPUT_BYTES_MAX: u64 = 64 << 20;
 const ERROR_BYTES_MAX: u64 = 1 << 20;
 /// Bounds the memory that a parsed list of snapshots takes.
 const JSON_VALUES_MAX: usize = 2 << 20;
-/// Limits a confined restic's memory, which a repository's key file or index could otherwise exhaust.
+/// Limits a confined restic's memory, which a repository's key file or index could otherwise
+/// exhaust.
 const MEMORY_LIMIT: &str = "--data=4294967296";
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The variables that a confined restic inherits.
-const INHERITED: [&str; 6] = ["PATH", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE"];
+const INHERITED: [&str; 6] =
+    ["PATH", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE"];
 
 type Result<T> = std::result::Result<T, BackupError>;
 
@@ -60,8 +64,8 @@ impl Repository {
         Repository { location: location.into(), secret: None }
     }
 
-    /// The repository of a valid backup schedule. restic gets the secret as its environment, has no cache, and is the
-    /// first to lose when CPU or memory is short.
+    /// The repository of a valid backup schedule. restic gets the secret as its environment, has no
+    /// cache, and is the first to lose when CPU or memory is short.
     ///
     /// # Errors
     /// Fails if the secret has the wrong keys, or if the repository is a directory outside `dirs`.
@@ -79,7 +83,9 @@ impl Repository {
 
     /// The location without the credentials of a URL such as `rest:https://user:password@host/`.
     pub fn name(&self) -> String {
-        let Some((scheme, rest)) = self.location.split_once("://") else { return self.location.clone() };
+        let Some((scheme, rest)) = self.location.split_once("://") else {
+            return self.location.clone();
+        };
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         format!("{scheme}://{}{path}", host.rsplit('@').next().unwrap_or(host))
     }
@@ -87,13 +93,16 @@ impl Repository {
     /// Removes stale locks, or creates the repository. Returns whether it did the latter.
     ///
     /// # Errors
-    /// A missing repository is an error without `may_create`: it may be on a disk that isn't mounted.
+    /// A missing repository is an error without `may_create`: it may be on a disk that isn't
+    /// mounted.
     pub async fn open(&self, may_create: bool) -> Result<bool> {
         match self.run(&["unlock"]).await {
             Ok(_) => Ok(false),
             Err(BackupError::Failed(why)) => match missing_because(&why) {
                 Some(_) if may_create => self.run(&["init"]).await.map(|_| true),
-                Some(cause) => Err(BackupError::NoRepository { name: self.name(), cause: cause.into() }),
+                Some(cause) => {
+                    Err(BackupError::NoRepository { name: self.name(), cause: cause.into() })
+                }
                 None => Err(BackupError::Failed(why)),
             },
             Err(error) => Err(error),
@@ -102,10 +111,14 @@ impl Repository {
 
     /// Lists all of Dray's backups.
     pub async fn snapshots(&self) -> Result<Vec<ResticSnapshot>> {
-        // Without a lock, a restore works also if the cluster died while it was deleting expired backups.
+        // Without a lock, a restore works also if the cluster died while it was deleting expired
+        // backups.
         let listed = self.run(&["snapshots", "--no-lock", "--json", "--host", HOST]).await?;
         if listed.iter().filter(|byte| **byte == b',').count() > JSON_VALUES_MAX {
-            return Err(failed("list the backups", "the repository has too many snapshots or tags"));
+            return Err(failed(
+                "list the backups",
+                "the repository has too many snapshots or tags",
+            ));
         }
         let snapshots: Option<Vec<ResticSnapshot>> = serde_json::from_slice(&listed)
             .map_err(|error| failed("parse the output of `restic snapshots`", error))?;
@@ -116,15 +129,20 @@ impl Repository {
     pub fn upload<'a>(&self, group: &'a BackupGroup) -> Result<Upload<'a>> {
         let file = format!("{}.volumes", group.name.replace('/', "_"));
         let tags = group.tags().join(",");
-        let arguments = ["backup", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
+        let arguments =
+            ["backup", "--stdin", "--stdin-filename", &file, "--host", HOST, "--tag", &tags];
         let mut restic = self.start(&arguments, Stdio::piped(), Stdio::null())?;
-        let input = restic.child.stdin.take().ok_or_else(|| failed("start restic", "it has no stdin"))?;
+        let input =
+            restic.child.stdin.take().ok_or_else(|| failed("start restic", "it has no stdin"))?;
         Ok(Upload { restic, input, group })
     }
 
     /// Starts reading a backup, in the format of `volume export`.
     pub fn download(&self, snapshot: &ResticSnapshot) -> Result<(Restic, ChildStdout)> {
-        let file = snapshot.paths.first().ok_or_else(|| failed("read the backup", "it contains no file"))?;
+        let file = snapshot
+            .paths
+            .first()
+            .ok_or_else(|| failed("read the backup", "it contains no file"))?;
         self.read(&["dump", "--no-lock", &snapshot.id, file])
     }
 
@@ -149,12 +167,14 @@ impl Repository {
 
     fn read(&self, arguments: &[&str]) -> Result<(Restic, ChildStdout)> {
         let mut restic = self.start(arguments, Stdio::null(), Stdio::piped())?;
-        let output = restic.child.stdout.take().ok_or_else(|| failed("start restic", "it has no stdout"))?;
+        let output =
+            restic.child.stdout.take().ok_or_else(|| failed("start restic", "it has no stdout"))?;
         Ok((restic, output))
     }
 
-    /// Starts a restic that is killed when this process dies, so that it stores no partial volume. The kernel sends
-    /// that signal when the calling *thread* ends, so this must not run on one of Tokio's blocking threads.
+    /// Starts a restic that is killed when this process dies, so that it stores no partial volume.
+    /// The kernel sends that signal when the calling *thread* ends, so this must not run on one of
+    /// Tokio's blocking threads.
     fn start(&self, arguments: &[&str], stdin: Stdio, stdout: Stdio) -> Result<Restic> {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]);
@@ -180,8 +200,10 @@ impl Repository {
         // The location may contain a password, and arguments are visible to all users.
         command.arg("--quiet").args(arguments).env("RESTIC_REPOSITORY", &self.location);
         command.stdin(stdin).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
-        let mut child = command.spawn().map_err(|error| failed("start setpriv, from util-linux", error))?;
-        let stderr = child.stderr.take().ok_or_else(|| failed("start restic", "it has no stderr"))?;
+        let mut child =
+            command.spawn().map_err(|error| failed("start setpriv, from util-linux", error))?;
+        let stderr =
+            child.stderr.take().ok_or_else(|| failed("start restic", "it has no stderr"))?;
         let secret = self.secret.clone().unwrap_or_default();
         let errors = tokio::spawn(async move {
             environment::redact(
@@ -194,7 +216,8 @@ impl Repository {
 }
 
 impl Restic {
-    /// Sends restic's output. If nobody waits for that anymore, interrupts restic, so that it removes its lock.
+    /// Sends restic's output. If nobody waits for that anymore, interrupts restic, so that it
+    /// removes its lock.
     async fn finish(mut self, output: ChildStdout, mut result: oneshot::Sender<Result<Vec<u8>>>) {
         let mut output = pin!(read_up_to(output, OUTPUT_BYTES_MAX));
         tokio::select! {
@@ -224,25 +247,30 @@ impl Restic {
             )),
             _ => {
                 let errors = self.errors.await.ok().filter(|errors| !errors.is_empty());
-                Err(BackupError::Failed(format!("restic: {}", errors.unwrap_or_else(|| status.to_string()))))
+                Err(BackupError::Failed(format!(
+                    "restic: {}",
+                    errors.unwrap_or_else(|| status.to_string())
+                )))
             }
         }
     }
 }
 
 impl Upload<'_> {
-    /// Stores the backup. Volumes are exported by name, so this checks that the name still means the same ones among
-    /// the `current` volumes.
+    /// Stores the backup. Volumes are exported by name, so this checks that the name still means
+    /// the same ones among the `current` volumes.
     pub async fn commit(self, current: &Volumes) -> Result<()> {
         if !self.group.is_unchanged_in(current) {
-            let message = format!("the volumes of {} were replaced during the backup", self.group.name);
+            let message =
+                format!("the volumes of {} were replaced during the backup", self.group.name);
             return Err(BackupError::Failed(message));
         }
         drop(self.input);
         self.restic.wait().await
     }
 
-    /// Gives up after `error`, and returns the better explanation: restic's own, if it has stopped reading.
+    /// Gives up after `error`, and returns the better explanation: restic's own, if it has stopped
+    /// reading.
     pub async fn abort(mut self, error: String) -> BackupError {
         let _ = self.restic.child.start_kill();
         let has_exited = self.restic.child.wait().await.is_ok_and(|status| status.code().is_some());
@@ -250,11 +278,13 @@ impl Upload<'_> {
     }
 }
 
-/// Returns the cause in restic's error output, if it shows that the repository doesn't exist. restic asks the same
-/// question about a server that is merely failing, and `init` would then overwrite the repository's key.
+/// Returns the cause in restic's error output, if it shows that the repository doesn't exist.
+/// restic asks the same question about a server that is merely failing, and `init` would then
+/// overwrite the repository's key.
 fn missing_because(errors: &str) -> Option<&str> {
     let (cause, _) = errors.split_once("Is there a repository")?;
-    let is_certain = ["does not exist", "no such file", "NotFound"].iter().any(|text| cause.contains(text));
+    let is_certain =
+        ["does not exist", "no such file", "NotFound"].iter().any(|text| cause.contains(text));
     is_certain.then(|| cause.trim())
 }
 
@@ -271,8 +301,9 @@ fn failed(action: &str, cause: impl std::fmt::Display) -> BackupError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::AsyncWriteExt;
+
+    use super::*;
 
     #[tokio::test]
     async fn only_a_committed_upload_is_stored() {
@@ -281,8 +312,11 @@ mod tests {
         let location = format!("{}/repository", dir.path().display());
         let repository = Repository::confined(&location, secret, &[dir.path().into()]).unwrap();
         assert_eq!(repository.open(true).await, Ok(true));
-        let group =
-            BackupGroup { name: "db-0".into(), volumes: [("db-0/data".into(), 1)].into(), owner: None };
+        let group = BackupGroup {
+            name: "db-0".into(),
+            volumes: [("db-0/data".into(), 1)].into(),
+            owner: None,
+        };
         let written = async || {
             let mut upload = repository.upload(&group).unwrap();
             // More than a pipe holds, so restic has started reading.

@@ -1,30 +1,34 @@
 //! Backup policy: which volumes are backed up together, whether a backup is due, which backups have
-//! expired, and which one to restore. Everything is derived from the restic repository's snapshot list.
+//! expired, and which one to restore. Everything is derived from the restic repository's snapshot
+//! list.
 
-use crate::error::BackupError;
-use serde::{Deserialize, Deserializer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use serde::{Deserialize, Deserializer};
+
+use crate::error::BackupError;
+
 const VOLUME_TAG: &str = "volume=";
 const TASK_TAG: &str = "task=";
-/// Prefix of the restic tag that holds the creation times of the backed-up volumes. The times distinguish
-/// them from other volumes of the same name, including in other clusters.
+/// Prefix of the restic tag that holds the creation times of the backed-up volumes. The times
+/// distinguish them from other volumes of the same name, including in other clusters.
 const LINEAGE_TAG: &str = "made=";
 const OWNER_TAG: &str = "owner=";
 
 /// The creation times of volumes in Unix milliseconds, by full name.
 pub type Volumes = BTreeMap<String, u64>;
 
-/// Volumes that are backed up together as one restic snapshot: all volumes of a task, or a single volume that
-/// isn't attached to a task, such as `db-0/data.1`.
+/// Volumes that are backed up together as one restic snapshot: all volumes of a task, or a single
+/// volume that isn't attached to a task, such as `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BackupGroup {
-    /// The name by which these volumes are requested from the cluster: their task's name, or the volume's own
-    /// if it isn't attached to a task.
+    /// The name by which these volumes are requested from the cluster: their task's name, or the
+    /// volume's own if it isn't attached to a task.
     pub name: String,
     pub volumes: Volumes,
-    /// The cluster and the schedule that take these backups, or `None` for a user. Retention sees only the owner's.
+    /// The cluster and the schedule that take these backups, or `None` for a user. Retention sees
+    /// only the owner's.
     pub owner: Option<String>,
 }
 
@@ -40,7 +44,8 @@ pub struct ResticSnapshot {
     tags: Vec<String>,
 }
 
-/// Retention rules for volume backups. A backup is kept if either rule matches, or if no rule is set.
+/// Retention rules for volume backups. A backup is kept if either rule matches, or if no rule is
+/// set.
 #[derive(Debug, Clone, Copy)]
 pub struct RetentionPolicy {
     pub last: Option<u32>,
@@ -54,19 +59,25 @@ impl RetentionPolicy {
 }
 
 impl BackupGroup {
-    /// Groups volumes into the sets that are backed up together, and returns the sets that match the given
-    /// volume or task names. With no names, returns the volumes of all tasks.
+    /// Groups volumes into the sets that are backed up together, and returns the sets that match
+    /// the given volume or task names. With no names, returns the volumes of all tasks.
     ///
     /// # Errors
     /// Fails if a name is unknown.
     pub fn select(all: &Volumes, names: &[String]) -> Result<Vec<BackupGroup>, BackupError> {
         let mut groups: BTreeMap<&str, Volumes> = BTreeMap::new();
         for (volume, created_ms) in all {
-            let task = volume.split_once('/').filter(|(_, name)| !name.contains('.')).map(|(task, _)| task);
+            let task = volume
+                .split_once('/')
+                .filter(|(_, name)| !name.contains('.'))
+                .map(|(task, _)| task);
             groups.entry(task.unwrap_or(volume)).or_default().insert(volume.clone(), *created_ms);
         }
-        let groups =
-            groups.into_iter().map(|(name, volumes)| BackupGroup { name: name.into(), volumes, owner: None });
+        let groups = groups.into_iter().map(|(name, volumes)| BackupGroup {
+            name: name.into(),
+            volumes,
+            owner: None,
+        });
         let is_wanted = |group: &BackupGroup| match names {
             [] => !group.name.contains('/'),
             names => names.iter().any(|name| group.has(name)),
@@ -80,7 +91,8 @@ impl BackupGroup {
         }
     }
 
-    /// Whether the group's name still refers to the same volumes in the cluster's current list, `all`.
+    /// Whether the group's name still refers to the same volumes in the cluster's current list,
+    /// `all`.
     pub(crate) fn is_unchanged_in(&self, all: &Volumes) -> bool {
         let groups = BackupGroup::select(all, std::slice::from_ref(&self.name));
         groups.iter().flatten().any(|group| group.volumes == self.volumes)
@@ -96,23 +108,28 @@ impl BackupGroup {
         let volumes = self.volumes.keys().map(|volume| tag_for(volume));
         let task = (!self.name.contains('/')).then(|| tag_for(&self.name));
         let owner = self.owner.as_ref().map(|owner| format!("{OWNER_TAG}{owner}"));
-        volumes.chain(task).chain(owner).chain([format!("{LINEAGE_TAG}{}", made.join("+"))]).collect()
+        volumes
+            .chain(task)
+            .chain(owner)
+            .chain([format!("{LINEAGE_TAG}{}", made.join("+"))])
+            .collect()
     }
 
-    /// Returns the owner's backups of these volumes, newest first, excluding those of earlier volumes with the same
-    /// names.
+    /// Returns the owner's backups of these volumes, newest first, excluding those of earlier
+    /// volumes with the same names.
     fn history<'a>(&self, snapshots: &'a [ResticSnapshot]) -> Vec<&'a ResticSnapshot> {
         let tags = self.tags();
         let is_own = |one: &&ResticSnapshot| {
-            one.tag(OWNER_TAG) == self.owner.as_deref() && tags.iter().all(|tag| one.tags.contains(tag))
+            one.tag(OWNER_TAG) == self.owner.as_deref()
+                && tags.iter().all(|tag| one.tags.contains(tag))
         };
         let mut own: Vec<_> = snapshots.iter().filter(is_own).collect();
         own.sort_by_key(|snapshot| std::cmp::Reverse(snapshot.time_ms));
         own
     }
 
-    /// Returns the time of the latest backup, unless the next one is due. Ignores backups dated in the future by
-    /// clock skew.
+    /// Returns the time of the latest backup, unless the next one is due. Ignores backups dated in
+    /// the future by clock skew.
     pub fn latest_within(
         &self,
         snapshots: &[ResticSnapshot],
@@ -123,8 +140,8 @@ impl BackupGroup {
         times.find(|ms| *ms <= now_ms).filter(|ms| Duration::from_millis(now_ms - ms) < interval)
     }
 
-    /// Returns the backups that the retention policy allows deleting. The newest is always kept. A backup
-    /// dated in the future never expires and doesn't count toward `last`.
+    /// Returns the backups that the retention policy allows deleting. The newest is always kept. A
+    /// backup dated in the future never expires and doesn't count toward `last`.
     pub(crate) fn expired<'a>(
         &self,
         snapshots: &'a [ResticSnapshot],
@@ -135,11 +152,13 @@ impl BackupGroup {
             return Vec::new();
         }
         let is_old = |snapshot: &&ResticSnapshot| {
-            keep.within
-                .is_none_or(|within| Duration::from_millis(now_ms.saturating_sub(snapshot.time_ms)) > within)
+            keep.within.is_none_or(|within| {
+                Duration::from_millis(now_ms.saturating_sub(snapshot.time_ms)) > within
+            })
         };
         let last = usize::try_from(keep.last.unwrap_or(1)).unwrap_or(usize::MAX);
-        let past = self.history(snapshots).into_iter().filter(|snapshot| snapshot.time_ms <= now_ms);
+        let past =
+            self.history(snapshots).into_iter().filter(|snapshot| snapshot.time_ms <= now_ms);
         past.skip(last).filter(is_old).collect()
     }
 }
@@ -169,9 +188,9 @@ impl ResticSnapshot {
 
 /// Selects the backup of a volume or task to restore: the one matching `id`, or else the latest.
 ///
-/// Fails with a list of candidates if several volumes have had the name: after a node is lost, the latest
-/// backup may be of the empty volume that replaced the lost one. A future-dated backup also makes the choice
-/// ambiguous.
+/// Fails with a list of candidates if several volumes have had the name: after a node is lost, the
+/// latest backup may be of the empty volume that replaced the lost one. A future-dated backup also
+/// makes the choice ambiguous.
 pub fn select_backup<'a>(
     name: &str,
     id: Option<&str>,
@@ -179,21 +198,30 @@ pub fn select_backup<'a>(
     now_ms: u64,
 ) -> Result<&'a ResticSnapshot, BackupError> {
     let tag = tag_for(name);
-    let mut found: Vec<_> = snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
+    let mut found: Vec<_> =
+        snapshots.iter().filter(|snapshot| snapshot.tags.contains(&tag)).collect();
     found.retain(|snapshot| id.is_none_or(|id| snapshot.id.starts_with(id)));
     found.sort_by_key(|snapshot| snapshot.time_ms);
     let key = |snapshot: &'a ResticSnapshot| {
-        if id.is_some() || snapshot.time_ms > now_ms { snapshot.id.as_str() } else { snapshot.lineage() }
+        if id.is_some() || snapshot.time_ms > now_ms {
+            snapshot.id.as_str()
+        } else {
+            snapshot.lineage()
+        }
     };
     let latest: BTreeMap<&str, &ResticSnapshot> =
         found.into_iter().map(|snapshot| (key(snapshot), snapshot)).collect();
     match latest.into_values().collect::<Vec<_>>()[..] {
         [] => {
             let id = id.map(|id| format!(" {id}")).unwrap_or_default();
-            let known: BTreeSet<&str> = snapshots.iter().flat_map(ResticSnapshot::volumes).collect();
+            let known: BTreeSet<&str> =
+                snapshots.iter().flat_map(ResticSnapshot::volumes).collect();
             let known = known.into_iter().take(10).collect::<Vec<_>>().join(", ");
-            let hint = if known.is_empty() { known } else { format!("; it has backups of {known}") };
-            Err(BackupError::Usage(format!("no backup{id} of {name} found in this repository{hint}")))
+            let hint =
+                if known.is_empty() { known } else { format!("; it has backups of {known}") };
+            Err(BackupError::Usage(format!(
+                "no backup{id} of {name} found in this repository{hint}"
+            )))
         }
         [only] => Ok(only),
         ref several => {
@@ -254,26 +282,42 @@ mod tests {
 
     #[test]
     fn groups_volumes_by_task() {
-        let all =
-            ["db-0/data", "db-0/data.1", "db-0/wal", "db-0.shop/data", "db-0.shop/data.1", "web-0/files"];
+        let all = [
+            "db-0/data",
+            "db-0/data.1",
+            "db-0/wal",
+            "db-0.shop/data",
+            "db-0.shop/data.1",
+            "web-0/files",
+        ];
         let all = all.map(|name| (name.into(), 1)).into();
         let select = |names: &[&str]| {
-            let groups =
-                BackupGroup::select(&all, &names.iter().map(|name| (*name).into()).collect::<Vec<_>>());
-            let groups: Vec<_> =
-                groups.ok()?.iter().map(|group| format!("{}:{}", group.name, group.volumes.len())).collect();
+            let groups = BackupGroup::select(
+                &all,
+                &names.iter().map(|name| (*name).into()).collect::<Vec<_>>(),
+            );
+            let groups: Vec<_> = groups
+                .ok()?
+                .iter()
+                .map(|group| format!("{}:{}", group.name, group.volumes.len()))
+                .collect();
             Some(groups.join(" "))
         };
         assert_eq!(select(&[]).unwrap(), "db-0:2 db-0.shop:1 web-0:1");
         assert_eq!(select(&["db-0/wal", "db-0"]).unwrap(), "db-0:2");
-        assert_eq!(select(&["db-0/data.1", "db-0.shop/data"]).unwrap(), "db-0.shop:1 db-0/data.1:1");
+        assert_eq!(
+            select(&["db-0/data.1", "db-0.shop/data"]).unwrap(),
+            "db-0.shop:1 db-0/data.1:1"
+        );
         assert_eq!(select(&["db-0/data.1", "db-1/data"]), None);
     }
 
     #[test]
     fn due_time_follows_latest_past_backup() {
         let snapshots = [snapshot("a", 1, 10), snapshot("b", 1, 16), snapshot("future", 1, 900)];
-        let latest = |created_ms, hour| group(created_ms).latest_within(&snapshots, hours(6), hour * HOUR_MS);
+        let latest = |created_ms, hour| {
+            group(created_ms).latest_within(&snapshots, hours(6), hour * HOUR_MS)
+        };
         assert_eq!(
             [latest(1, 17), latest(1, 22), latest(1, 99), latest(2, 17)],
             [Some(16 * HOUR_MS), None, None, None]
@@ -282,15 +326,19 @@ mod tests {
 
     #[test]
     fn retention_deletes_only_the_owners_backups() {
-        let owners = [None, Some("c1/hourly"), Some("c1/hourly.shop"), Some("c1/daily"), Some("c2/hourly")];
+        let owners =
+            [None, Some("c1/hourly"), Some("c1/hourly.shop"), Some("c1/daily"), Some("c2/hourly")];
         let groups = owners.map(|owner| BackupGroup { owner: owner.map(Into::into), ..group(1) });
         let taken = |group: &BackupGroup| {
             [1, 2].map(|hour| ResticSnapshot { tags: group.tags(), ..snapshot("a", 1, hour) })
         };
         let snapshots: Vec<_> = groups.iter().flat_map(taken).collect();
         for group in groups {
-            let expired =
-                group.expired(&snapshots, RetentionPolicy { last: Some(1), within: None }, 9 * HOUR_MS);
+            let expired = group.expired(
+                &snapshots,
+                RetentionPolicy { last: Some(1), within: None },
+                9 * HOUR_MS,
+            );
             assert_eq!(
                 expired.iter().map(|one| (one.time_ms, &one.tags)).collect::<Vec<_>>(),
                 [(HOUR_MS, &group.tags())]
@@ -331,7 +379,10 @@ mod tests {
 
     #[test]
     fn detects_replaced_volumes() {
-        assert!(group(1).is_unchanged_in(&group(1).volumes) && !group(1).is_unchanged_in(&group(2).volumes));
+        assert!(
+            group(1).is_unchanged_in(&group(1).volumes)
+                && !group(1).is_unchanged_in(&group(2).volumes)
+        );
     }
 
     #[test]
@@ -348,7 +399,9 @@ mod tests {
         );
         let asked = chosen("db-0/data", None, 3).unwrap_err();
         assert!(
-            asked.contains("b1 of 1970-01-01T02:00") && asked.contains("empty of") && !asked.contains("a1"),
+            asked.contains("b1 of 1970-01-01T02:00")
+                && asked.contains("empty of")
+                && !asked.contains("a1"),
             "{asked}"
         );
         assert!(chosen("db-1/data", None, 3).unwrap_err().contains("no backup"));

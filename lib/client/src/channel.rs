@@ -1,6 +1,7 @@
 //! A gRPC channel that adds a bearer token to each request.
 
 use std::task::{Context, Poll};
+
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::header::{AUTHORIZATION, InvalidHeaderValue};
@@ -42,7 +43,9 @@ impl Service<Request<Body>> for Channel {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        request.headers_mut().extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
+        request
+            .headers_mut()
+            .extend(self.authorization.clone().map(|value| (AUTHORIZATION, value)));
         self.transport.call(request)
     }
 }

@@ -1,21 +1,23 @@
 //! Sends requests, with failover between schedulers.
 //!
-//! Every scheduler serves the API. If one is unreachable or has no leader, the client retries the request on
-//! the next one. Writes carry a request ID, so a retried write is applied at most once.
+//! Every scheduler serves the API. If one is unreachable or has no leader, the client retries the
+//! request on the next one. Writes carry a request ID, so a retried write is applied at most once.
 
-use crate::channel::Channel;
-use crate::error::{CallError, is_vague};
-use dray_pki::connect::{ChannelError, ExpectedPeer};
-use dray_pki::tls::Credentials;
-use dray_proto::status::{Reason, cause, leader_hint, root_cause};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+
+use dray_pki::connect::{ChannelError, ExpectedPeer};
+use dray_pki::tls::Credentials;
+use dray_proto::status::{Reason, cause, leader_hint, root_cause};
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
 use tower::ServiceExt as _;
+
+use crate::channel::Channel;
+use crate::error::{CallError, is_vague};
 
 /// Request timeout unless another one is set.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,9 +67,14 @@ impl Client {
     ///
     /// # Errors
     /// Fails if there is no address, or an address or a certificate is malformed.
-    pub fn with_servers(servers: &[String], credentials: &Credentials) -> Result<Client, SetupError> {
+    pub fn with_servers(
+        servers: &[String],
+        credentials: &Credentials,
+    ) -> Result<Client, SetupError> {
         dray_pki::tls::install_crypto();
-        Client::new(servers.iter().map(|server| tcp(credentials, server)).collect::<Result<_, _>>()?)
+        Client::new(
+            servers.iter().map(|server| tcp(credentials, server)).collect::<Result<_, _>>()?,
+        )
     }
 
     fn new(schedulers: Vec<SchedulerChannel>) -> Result<Client, SetupError> {
@@ -81,7 +88,8 @@ impl Client {
     /// Fails if the token is malformed.
     pub fn with_token(mut self, token: &str) -> Result<Client, SetupError> {
         for scheduler in &mut self.schedulers {
-            scheduler.channel = scheduler.channel.clone().with_token(token).map_err(|_| SetupError::Token)?;
+            scheduler.channel =
+                scheduler.channel.clone().with_token(token).map_err(|_| SetupError::Token)?;
         }
         Ok(self)
     }
@@ -107,8 +115,8 @@ impl Client {
         RetryReason::of(status).is_some()
     }
 
-    /// Sends a request, failing over until a scheduler responds. `request` is called once per attempt and
-    /// must send the same request each time.
+    /// Sends a request, failing over until a scheduler responds. `request` is called once per
+    /// attempt and must send the same request each time.
     pub async fn call<T, F>(&self, request: impl Fn(Channel) -> F) -> Result<T, CallError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -116,14 +124,19 @@ impl Client {
         self.call_with(RetryPolicy::FailFast, Some(ATTEMPT_TIMEOUT), request).await
     }
 
-    /// Sends a request to every scheduler concurrently. Returns the responses that arrive within `limit`,
-    /// each with a client pinned to the scheduler that sent it.
-    pub async fn call_each<T, F>(&self, limit: Duration, request: impl Fn(Channel) -> F) -> Vec<(Client, T)>
+    /// Sends a request to every scheduler concurrently. Returns the responses that arrive within
+    /// `limit`, each with a client pinned to the scheduler that sent it.
+    pub async fn call_each<T, F>(
+        &self,
+        limit: Duration,
+        request: impl Fn(Channel) -> F,
+    ) -> Vec<(Client, T)>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let responses = self.schedulers.iter().map(async |scheduler| {
-            let response = with_timeout(Some(limit), request(scheduler.channel.clone())).await.ok()?;
+            let response =
+                with_timeout(Some(limit), request(scheduler.channel.clone())).await.ok()?;
             let client = Client {
                 schedulers: vec![scheduler.clone()],
                 current: AtomicUsize::new(0),
@@ -134,21 +147,27 @@ impl Client {
         futures::future::join_all(responses).await.into_iter().flatten().collect()
     }
 
-    /// Passes an encoded request to one scheduler. It can't be repeated, so a failure only makes the next request go to
-    /// the next scheduler. The request is somebody else's, so it has at most an operator's rights.
+    /// Passes an encoded request to one scheduler. It can't be repeated, so a failure only makes
+    /// the next request go to the next scheduler. The request is somebody else's, so it has at most
+    /// an operator's rights.
     ///
     /// # Errors
     /// `UNAVAILABLE` if the scheduler is unreachable.
-    pub async fn forward(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    pub async fn forward(
+        &self,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Status> {
         let index = self.current.load(Ordering::Relaxed);
         let SchedulerChannel { name, channel } = &self.schedulers[index];
         let mut forwarded = http::Request::post(request.uri()).header("te", "trailers");
         forwarded = forwarded.header(http::header::CONTENT_TYPE, "application/grpc");
         forwarded = forwarded.header(dray_api::access::WITHOUT_ADMIN_HEADER, "1");
-        let forwarded =
-            forwarded.body(request.into_body()).map_err(|error| Status::internal(error.to_string()))?;
+        let forwarded = forwarded
+            .body(request.into_body())
+            .map_err(|error| Status::internal(error.to_string()))?;
         let response = channel.clone().oneshot(forwarded).await;
-        let response = response.map_err(|_| Status::unavailable(format!("scheduler {name} is unreachable")));
+        let response =
+            response.map_err(|_| Status::unavailable(format!("scheduler {name} is unreachable")));
         let status = response
             .as_ref()
             .map_or_else(|status| Some(status.clone()), |ok| Status::from_header_map(ok.headers()));
@@ -158,8 +177,8 @@ impl Client {
         response
     }
 
-    /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If `attempt` is `None`,
-    /// an attempt is limited only by the timeout that was set.
+    /// Like [`Client::call`], with an explicit retry policy and per-attempt timeout. If `attempt`
+    /// is `None`, an attempt is limited only by the timeout that was set.
     pub async fn call_with<T, F>(
         &self,
         retry: RetryPolicy,
@@ -222,7 +241,10 @@ fn socket(path: &Path) -> Result<SchedulerChannel, SetupError> {
 
 /// Creates a TLS channel to a scheduler at `HOST:PORT`.
 fn tcp(credentials: &Credentials, server: &str) -> Result<SchedulerChannel, SetupError> {
-    if !server.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()) {
+    if !server
+        .rsplit_once(':')
+        .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+    {
         return Err(SetupError::Address(server.into()));
     }
     let channel = credentials.channel_to(server, ExpectedPeer::AnyScheduler)?.into();
@@ -253,13 +275,16 @@ enum RetryReason {
 }
 
 impl RetryReason {
-    /// Returns why a request that failed with this gRPC status should be retried, or `None` if the status is
-    /// the cluster's final response.
+    /// Returns why a request that failed with this gRPC status should be retried, or `None` if the
+    /// status is the cluster's final response.
     fn of(status: &Status) -> Option<RetryReason> {
         match status.code() {
             Code::Unavailable if root_cause(status).is_some() => Some(RetryReason::Unreachable),
             Code::Unavailable
-                if matches!(Reason::of(status), Some(Reason::NoLeader | Reason::OutcomeUnknown)) =>
+                if matches!(
+                    Reason::of(status),
+                    Some(Reason::NoLeader | Reason::OutcomeUnknown)
+                ) =>
             {
                 Some(RetryReason::Transient)
             }
@@ -298,16 +323,20 @@ impl RetryRound {
             && self.number > if is_vague { VAGUE_ROUNDS_MAX } else { 0 }
     }
 
-    /// Returns the error to report: a scheduler's error response if there was one, otherwise that none
-    /// responded.
+    /// Returns the error to report: a scheduler's error response if there was one, otherwise that
+    /// none responded.
     fn error(self) -> CallError {
         let why = |tried: &FailedAttempt| cause(&tried.status);
         let errors = self.tried.iter().map(|tried| (tried.scheduler.clone(), why(tried))).collect();
-        let timed_out = self.tried.iter().all(|tried| tried.status.code() == Code::DeadlineExceeded);
+        let timed_out =
+            self.tried.iter().all(|tried| tried.status.code() == Code::DeadlineExceeded);
 
-        let responded = self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
+        let responded =
+            self.tried.into_iter().find(|tried| tried.reason != RetryReason::Unreachable);
         match responded {
-            Some(responded) if responded.status.code() != Code::DeadlineExceeded => responded.status.into(),
+            Some(responded) if responded.status.code() != Code::DeadlineExceeded => {
+                responded.status.into()
+            }
             Some(_) | None => CallError::Unreachable { tried: errors, timed_out },
         }
     }
@@ -315,8 +344,9 @@ impl RetryRound {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::status::not_leader;
+
+    use super::*;
 
     #[test]
     fn classifies_retryable_statuses() {
@@ -341,7 +371,8 @@ mod tests {
     fn fails_fast_when_unreachable_and_reports_best_error() {
         let tried = |reason, status| FailedAttempt { scheduler: "a".into(), reason, status };
         let dead = || tried(RetryReason::Unreachable, Status::unavailable("refused"));
-        let electing = || tried(RetryReason::Transient, Reason::NoLeader.status("no leader is known"));
+        let electing =
+            || tried(RetryReason::Transient, Reason::NoLeader.status("no leader is known"));
         for (number, tried, retry, last) in [
             (0, vec![dead()], RetryPolicy::FailFast, false),
             (1, vec![dead()], RetryPolicy::FailFast, true),
@@ -352,10 +383,18 @@ mod tests {
         }
         let error = RetryRound { number: 1, tried: vec![dead(), electing()] }.error();
         assert_eq!(error.to_string(), "no leader is known");
-        assert!(RetryRound { number: 1, tried: vec![dead()] }.error().to_string().contains("a: refused"));
+        assert!(
+            RetryRound { number: 1, tried: vec![dead()] }
+                .error()
+                .to_string()
+                .contains("a: refused")
+        );
 
         let slow = tried(RetryReason::Transient, Status::deadline_exceeded("request timed out"));
         let error = RetryRound { number: 1, tried: vec![slow] }.error().to_string();
-        assert!(error.starts_with("no scheduler answered in time") && error.contains("share"), "{error}");
+        assert!(
+            error.starts_with("no scheduler answered in time") && error.contains("share"),
+            "{error}"
+        );
     }
 }

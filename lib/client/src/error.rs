@@ -3,8 +3,9 @@
 use dray_proto::status::{Reason, is_distrust, violations};
 use tonic::{Code, Status};
 
-const SLOW_ADVICE: &str = "the schedulers are unreachable or busy, or your user's other calls use up its share of \
-    their time (docs/limits.md); a write may have been applied";
+const SLOW_ADVICE: &str = "the schedulers are unreachable or busy, or your user's other calls use \
+                           up its share of their time (docs/limits.md); a write may have been \
+                           applied";
 
 /// The error of a failed API request.
 #[derive(Debug, thiserror::Error)]
@@ -48,15 +49,16 @@ impl From<Status> for CallError {
     }
 }
 
-/// Whether a scheduler closed the connection without a known reason. TLS 1.3 refuses a client after its handshake. If
-/// that is before the request is sent, hyper drops the reason.
+/// Whether a scheduler closed the connection without a known reason. TLS 1.3 refuses a client after
+/// its handshake. If that is before the request is sent, hyper drops the reason.
 pub(crate) fn is_vague(cause: &str) -> bool {
     cause == "connection closed"
 }
 
 fn advice(tried: &[(String, String)]) -> String {
-    const DISTRUST: &str = "one side doesn't accept the other's certificate: yours has expired or is from before a \
-        rotation of the cluster key, or this is another cluster; ask an admin for a new context or certificate";
+    const DISTRUST: &str = "one side doesn't accept the other's certificate: yours has expired or \
+                            is from before a rotation of the cluster key, or this is another \
+                            cluster; ask an admin for a new context or certificate";
     const DOWN: &str = "check that the cluster is running (for a local one, `clusterctl local status`), or specify \
         another scheduler with --server HOST:PORT or --socket PATH\nif schedulers are lost for good, see docs/recovery.md";
     let any = |is: fn(&str) -> bool| tried.iter().any(|(_, cause)| is(cause));
@@ -74,7 +76,8 @@ fn describe(status: &Status) -> String {
         [] => status.message().to_owned(),
         [only] => only.to_string(),
         several => {
-            let lines: String = several.iter().map(|v| format!("\n  {}: {}", v.field, v.problem)).collect();
+            let lines: String =
+                several.iter().map(|v| format!("\n  {}: {}", v.field, v.problem)).collect();
             format!("the request is invalid:{lines}")
         }
     };
@@ -83,7 +86,8 @@ fn describe(status: &Status) -> String {
             "ask an admin for a token (`clusterctl token create USER`); see docs/users.md"
         }
         Code::Unimplemented => {
-            "the scheduler is older than clusterctl and does not support this request; see `clusterctl version`"
+            "the scheduler is older than clusterctl and does not support this request; see \
+             `clusterctl version`"
         }
         _ => return problem,
     };
@@ -92,9 +96,10 @@ fn describe(status: &Status) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::validate::Violation;
     use dray_proto::convert::ValidationError;
+
+    use super::*;
 
     #[test]
     fn closed_connection_suggests_both_causes() {

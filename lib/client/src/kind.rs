@@ -1,12 +1,13 @@
 //! The calls that every kind of object has: get, list and watch.
 
-use crate::channel::Channel;
-use crate::client::Client;
-use crate::error::CallError;
 use dray_api::Object;
 use dray_proto::v1 as wire;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tonic::{Code, Response, Status};
+
+use crate::channel::Channel;
+use crate::client::Client;
+use crate::error::CallError;
 
 /// The number of objects per page. The schedulers shorten a page that would be too large.
 const PAGE_SIZE: u32 = 5000;
@@ -45,7 +46,8 @@ impl Selection {
 
     /// Selects the objects whose `field` has one of the values.
     pub fn any_of<S: AsRef<str>>(field: &str, values: impl IntoIterator<Item = S>) -> Selection {
-        let values: Vec<String> = values.into_iter().map(|value| value.as_ref().to_owned()).collect();
+        let values: Vec<String> =
+            values.into_iter().map(|value| value.as_ref().to_owned()).collect();
         Selection::filter(format!("{field} in ({})", values.join(",")))
     }
 }
@@ -84,8 +86,13 @@ macro_rules! kind {
                 page_token: String,
             ) -> RpcResult<(Vec<Self>, String)> {
                 let Selection { labels: label_selector, filter, allow_stale } = selection;
-                let request =
-                    wire::$List { label_selector, filter, page_size: PAGE_SIZE, page_token, allow_stale };
+                let request = wire::$List {
+                    label_selector,
+                    filter,
+                    page_size: PAGE_SIZE,
+                    page_token,
+                    allow_stale,
+                };
                 let page = wire::$module::$client::new(channel).$list(request).await?;
                 Ok(page.map(|page| (page.items, page.next_page_token)))
             }
@@ -95,10 +102,14 @@ macro_rules! kind {
                 selection: Selection,
                 after_index: u64,
             ) -> RpcResult<BoxStream<'static, Result<WatchMessage<Self>, Status>>> {
-                let request =
-                    wire::$Watch { label_selector: selection.labels, filter: selection.filter, after_index };
+                let request = wire::$Watch {
+                    label_selector: selection.labels,
+                    filter: selection.filter,
+                    after_index,
+                };
                 let messages = wire::$module::$client::new(channel).$watch(request).await?;
-                Ok(messages.map(|all| all.map_ok(|one| (one.r#type(), one.object, one.index)).boxed()))
+                Ok(messages
+                    .map(|all| all.map_ok(|one| (one.r#type(), one.object, one.index)).boxed()))
             }
         }
     };

@@ -7,8 +7,8 @@
 //! client.call(async |channel| NodeServiceClient::new(channel).drain_node(request.clone()).await).await?;
 //! ```
 //!
-//! [`Client::call`] sends any request, and fails over between schedulers. [`Client::get`], [`Client::list`],
-//! [`Client::watch`] and [`Client::wait`] work for every [`Kind`] of object.
+//! [`Client::call`] sends any request, and fails over between schedulers. [`Client::get`],
+//! [`Client::list`], [`Client::watch`] and [`Client::wait`] work for every [`Kind`] of object.
 
 #![forbid(unsafe_code)]
 

@@ -1,16 +1,19 @@
 //! Watches API objects for changes, reconnecting if the connection to the scheduler is lost.
 //!
-//! If the stream breaks, another scheduler resumes it after the last complete log index. If no scheduler
-//! still has the log from that index, all objects are resent, preceded by [`WatchEvent::Restarted`].
+//! If the stream breaks, another scheduler resumes it after the last complete log index. If no
+//! scheduler still has the log from that index, all objects are resent, preceded by
+//! [`WatchEvent::Restarted`].
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use dray_proto::v1::WatchEventType;
+use futures::stream::{BoxStream, TryStreamExt};
+use tonic::{Code, Status};
 
 use crate::client::{ATTEMPT_TIMEOUT, Client, RetryPolicy};
 use crate::error::CallError;
 use crate::kind::{Kind, Selection, WatchMessage};
-use dray_proto::v1::WatchEventType;
-use futures::stream::{BoxStream, TryStreamExt};
-use std::ops::ControlFlow;
-use std::time::Duration;
-use tonic::{Code, Status};
 
 type Messages<T> = BoxStream<'static, Result<WatchMessage<T>, Status>>;
 
@@ -22,21 +25,24 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 pub enum WatchEvent<T> {
     /// A watched API object was added or modified. Holds its current state.
     Updated(T),
-    /// A watched API object was removed, or no longer matches the selection. Only its name is reliable.
+    /// A watched API object was removed, or no longer matches the selection. Only its name is
+    /// reliable.
     Removed(T),
     /// The watch has delivered all API objects that existed when it started.
     Synced,
-    /// The watch restarted and will resend all objects. Discard any state built from earlier events.
+    /// The watch restarted and will resend all objects. Discard any state built from earlier
+    /// events.
     Restarted,
 }
 
-/// A watch (stream of change events) on one kind of API object, which reconnects if the stream breaks.
+/// A watch (stream of change events) on one kind of API object, which reconnects if the stream
+/// breaks.
 pub struct Watch<'a, T> {
     client: &'a Client,
     selection: Selection,
     stream: Option<Messages<T>>,
-    /// Raft log index of the last completely received change, after which a broken watch resumes. Zero until
-    /// the initial list has arrived.
+    /// Raft log index of the last completely received change, after which a broken watch resumes.
+    /// Zero until the initial list has arrived.
     after: u64,
     synced: bool,
 }
@@ -49,8 +55,8 @@ impl Client {
         Ok(watch)
     }
 
-    /// Calls `judge` with an object's current state and after each change, until it breaks. The state is `None`
-    /// while the object doesn't exist. Has no time limit.
+    /// Calls `judge` with an object's current state and after each change, until it breaks. The
+    /// state is `None` while the object doesn't exist. Has no time limit.
     pub async fn wait<T: Kind, R>(
         &self,
         name: &str,

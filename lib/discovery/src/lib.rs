@@ -1,11 +1,15 @@
 //! Leader discovery: finds the leading scheduler, and opens an agent session with it.
 //!
-//! Thousands of agents search at the same time after a leader is lost. Each agent therefore reuses its
-//! connections until it finds the leader, and backs off exponentially while there is none.
+//! Thousands of agents search at the same time after a leader is lost. Each agent therefore reuses
+//! its connections until it finds the leader, and backs off exponentially while there is none.
 
 #![forbid(unsafe_code)]
 
 pub mod relay;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_pki::connect::{ChannelError, ExpectedPeer};
@@ -14,9 +18,6 @@ use dray_proto::internal::agent_message::Message;
 use dray_proto::internal::session_service_client::SessionServiceClient;
 use dray_proto::internal::{AgentMessage, Hello, SchedulerMessage};
 use dray_proto::status::{Reason, cause, is_distrust, leader_hint};
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -88,13 +89,19 @@ impl DiscoveryError {
     pub fn permanent_refusal(&self) -> Option<String> {
         use Reason::{AgentVersion, ClusterOnHold, LogMismatch, NodeNotApproved};
         let DiscoveryError::Refused { status, .. } = self else { return None };
-        if matches!(Reason::of(status), Some(AgentVersion | LogMismatch | ClusterOnHold | NodeNotApproved)) {
+        if matches!(
+            Reason::of(status),
+            Some(AgentVersion | LogMismatch | ClusterOnHold | NodeNotApproved)
+        ) {
             return Some(status.message().into());
         }
         let cause = cause(status);
         is_distrust(&cause).then(|| {
-            format!("{cause}; if the node was revoked or is in another cluster, add it again with `clusterctl node add --name`; \
-                after a restore, check that the scheduler has the newest cluster key")
+            format!(
+                "{cause}; if the node was revoked or is in another cluster, add it again with \
+                 `clusterctl node add --name`; after a restore, check that the scheduler has the \
+                 newest cluster key"
+            )
         })
     }
 }
@@ -112,8 +119,8 @@ pub struct LeaderDiscovery {
 }
 
 impl LeaderDiscovery {
-    /// Creates a leader discovery that tries `schedulers` in turn, starting at index `first`. `settings`
-    /// configures each connection.
+    /// Creates a leader discovery that tries `schedulers` in turn, starting at index `first`.
+    /// `settings` configures each connection.
     pub fn new(
         credentials: Credentials,
         schedulers: &[SocketAddr],
@@ -137,12 +144,12 @@ impl LeaderDiscovery {
         self.schedulers = schedulers;
     }
 
-    /// Requests a session from the next scheduler, and follows any redirect to the leader, through that
-    /// scheduler if need be. The timeout applies to each attempt.
+    /// Requests a session from the next scheduler, and follows any redirect to the leader, through
+    /// that scheduler if need be. The timeout applies to each attempt.
     ///
     /// # Errors
-    /// Fails if the last scheduler tried refused or timed out. Call [`LeaderDiscovery::back_off`] before
-    /// retrying.
+    /// Fails if the last scheduler tried refused or timed out. Call [`LeaderDiscovery::back_off`]
+    /// before retrying.
     pub async fn attach(
         &mut self,
         hello: Hello,
@@ -152,7 +159,8 @@ impl LeaderDiscovery {
         let mut follower = None;
         loop {
             let channel = self.channel(&scheduler)?;
-            let mut attached = request_session(&scheduler, channel.clone(), &hello, attempt_timeout).await;
+            let mut attached =
+                request_session(&scheduler, channel.clone(), &hello, attempt_timeout).await;
             if attached.as_ref().is_err_and(DiscoveryError::is_unreachable)
                 && let Some(follower) = follower
                 && let Ok(relay) = relay::open(follower).await
@@ -183,11 +191,13 @@ impl LeaderDiscovery {
         self.credentials.channel_with(address, ExpectedPeer::AnyScheduler, self.settings)
     }
 
-    /// Resets the back-off once the leader is found, and closes the connections to all other schedulers.
+    /// Resets the back-off once the leader is found, and closes the connections to all other
+    /// schedulers.
     fn on_leader_found(&mut self, leader: &str) {
         self.backoff = BACKOFF_RANGE[0];
         // When the session ends, another scheduler is asked first.
-        self.next = self.schedulers.iter().position(|one| one.to_string() == leader).unwrap_or(self.next);
+        self.next =
+            self.schedulers.iter().position(|one| one.to_string() == leader).unwrap_or(self.next);
         self.channels.retain(|address, _| address == leader);
     }
 
@@ -206,13 +216,16 @@ async fn request_session(
     limit: Duration,
 ) -> Result<LeaderSession, DiscoveryError> {
     let scheduler = scheduler.to_owned();
-    let mut client = SessionServiceClient::new(channel).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
+    let mut client =
+        SessionServiceClient::new(channel).max_decoding_message_size(STATE_MESSAGE_BYTES_MAX);
     let (sender, outgoing) = mpsc::channel(SEND_QUEUE_CAPACITY);
     // Cannot fail: the queue is empty and its receiver is still in scope.
     let _ = sender.try_send(AgentMessage { message: Some(Message::Hello(hello.clone())) });
 
     match timeout(limit, client.attach(ReceiverStream::new(outgoing))).await {
-        Ok(Ok(response)) => Ok(LeaderSession { scheduler, sender, receiver: response.into_inner() }),
+        Ok(Ok(response)) => {
+            Ok(LeaderSession { scheduler, sender, receiver: response.into_inner() })
+        }
         Ok(Err(status)) => Err(DiscoveryError::Refused { scheduler, status }),
         Err(_) => Err(DiscoveryError::Timeout(scheduler)),
     }

@@ -4,6 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use dray_proto::internal::RelayedBytes;
+use dray_proto::internal::session_service_client::SessionServiceClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -11,9 +13,6 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::Channel;
-
-use dray_proto::internal::RelayedBytes;
-use dray_proto::internal::session_service_client::SessionServiceClient;
 
 const CHUNK_BYTES: usize = 16 << 10;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -29,7 +28,8 @@ pub(crate) async fn open(follower: Channel) -> io::Result<SocketAddr> {
         drop(listener);
 
         let (outgoing, requests) = mpsc::channel(1);
-        let response = SessionServiceClient::new(follower).relay(ReceiverStream::new(requests)).await;
+        let response =
+            SessionServiceClient::new(follower).relay(ReceiverStream::new(requests)).await;
         copy(stream, response.map_err(io::Error::other)?.into_inner(), outgoing).await
     });
     Ok(address)

@@ -57,15 +57,24 @@ pub struct Map {
 }
 
 impl Map {
-    pub fn new(kind: Kind, key_bytes: usize, value_bytes: usize, max_entries: u32) -> io::Result<Map> {
-        // BPF_MAP_TYPE_HASH with BPF_F_NO_PREALLOC, BPF_MAP_TYPE_LRU_HASH, BPF_MAP_TYPE_PERCPU_ARRAY.
+    pub fn new(
+        kind: Kind,
+        key_bytes: usize,
+        value_bytes: usize,
+        max_entries: u32,
+    ) -> io::Result<Map> {
+        // BPF_MAP_TYPE_HASH with BPF_F_NO_PREALLOC, BPF_MAP_TYPE_LRU_HASH,
+        // BPF_MAP_TYPE_PERCPU_ARRAY.
         let (kind, flags) = match kind {
             Kind::Hash => (1, 1),
             Kind::LruHash => (9, 0),
             Kind::PerCpuArray => (6, 0),
         };
-        let attributes =
-            [kind | (key_bytes as u64) << 32, value_bytes as u64 | u64::from(max_entries) << 32, flags];
+        let attributes = [
+            kind | (key_bytes as u64) << 32,
+            value_bytes as u64 | u64::from(max_entries) << 32,
+            flags,
+        ];
         let fd = bpf_syscall_fd(MAP_CREATE, &attributes)?;
         Ok(Map { fd, key_bytes, value_bytes })
     }
@@ -90,8 +99,8 @@ impl Map {
     }
 }
 
-/// BPF opcodes (Documentation/bpf/standardization/instruction-set.rst). Plain loads and stores are 64 bits
-/// wide.
+/// BPF opcodes (Documentation/bpf/standardization/instruction-set.rst). Plain loads and stores are
+/// 64 bits wide.
 pub mod code {
     pub const MOVE: u8 = 0xbf;
     pub const SET: u8 = 0xb7;
@@ -106,8 +115,8 @@ pub mod code {
     pub const STORE_INT: u8 = 0x63;
     pub const IF_EQUAL: u8 = 0x15;
     pub const IF_UNEQUAL: u8 = 0x55;
-    /// Jumps if one register is greater than another. The other conditional jumps compare a register with an
-    /// immediate.
+    /// Jumps if one register is greater than another. The other conditional jumps compare a
+    /// register with an immediate.
     pub const IF_ABOVE: u8 = 0x2d;
     pub const CALL: u8 = 0x85;
     pub const EXIT: u8 = 0x95;
@@ -138,19 +147,21 @@ pub fn call(program: BorrowedFd<'_>, context: &mut [u64]) -> io::Result<()> {
     let size = size_of_val(&attributes);
 
     // SAFETY: the kernel writes only to `attributes` and `context`, within the sizes passed.
-    let result = unsafe { libc::syscall(libc::SYS_bpf, PROGRAM_RUN, attributes.as_mut_ptr(), size) };
+    let result =
+        unsafe { libc::syscall(libc::SYS_bpf, PROGRAM_RUN, attributes.as_mut_ptr(), size) };
     nix::errno::Errno::result(result)?;
     Ok(())
 }
 
-/// Attaches a BPF program that intercepts getsockopt(2) on a cgroup's sockets for the lifetime of the cgroup.
+/// Attaches a BPF program that intercepts getsockopt(2) on a cgroup's sockets for the lifetime of
+/// the cgroup.
 pub fn attach_getsockopt_hook(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
     const ALLOW_MULTI: u64 = 2;
     attach(cgroup, instructions, (TYPE_SOCKET_OPTIONS, ATTACH_GETSOCKOPT), ALLOW_MULTI)
 }
 
-/// Attaches a BPF program to a cgroup that may rewrite the address passed to one kind of socket call, such as
-/// connect(2). It replaces an earlier program.
+/// Attaches a BPF program to a cgroup that may rewrite the address passed to one kind of socket
+/// call, such as connect(2). It replaces an earlier program.
 pub fn attach_socket_address_program(
     cgroup: BorrowedFd<'_>,
     instructions: &[u64],
@@ -159,7 +170,8 @@ pub fn attach_socket_address_program(
     attach(cgroup, instructions, (TYPE_SOCKET_ADDRESS, hook.into()), 0)
 }
 
-/// Attaches a BPF program that decides which devices a cgroup may access. It replaces an earlier program.
+/// Attaches a BPF program that decides which devices a cgroup may access. It replaces an earlier
+/// program.
 pub fn attach_device_program(cgroup: BorrowedFd<'_>, instructions: &[u64]) -> io::Result<()> {
     attach(cgroup, instructions, (TYPE_DEVICE, ATTACH_DEVICE), 0)
 }
@@ -171,20 +183,25 @@ fn attach(
     flags: u64,
 ) -> io::Result<()> {
     let program = load_for(instructions, (kind, hook), 0)?;
-    bpf_syscall(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, hook | flags << 32]).map(drop)
+    bpf_syscall(PROGRAM_ATTACH, &[number(&cgroup) | number(&program) << 32, hook | flags << 32])
+        .map(drop)
 }
 
-/// Creates a BPF socket storage map that holds three `u32`s per socket for the lifetime of the socket.
+/// Creates a BPF socket storage map that holds three `u32`s per socket for the lifetime of the
+/// socket.
 pub fn socket_storage() -> io::Result<OwnedFd> {
     const SOCKET_STORAGE: u64 = 24;
     const NO_PREALLOCATION: u64 = 1;
-    // Socket storage requires BTF (Documentation/bpf/btf.rst): a header, type 1 `int`, type 2 `int[3]`, and
-    // the strings.
+    // Socket storage requires BTF (Documentation/bpf/btf.rst): a header, type 1 `int`, type 2
+    // `int[3]`, and the strings.
     let words =
-        [&[0x1_eb9f_u32, 24, 0, 40, 40, 5][..], &[1, 1 << 24, 4, 32], &[0, 3 << 24, 0, 1, 1, 3]].concat();
-    let described: Vec<u8> = words.into_iter().flat_map(u32::to_le_bytes).chain(*b"\0int\0").collect();
+        [&[0x1_eb9f_u32, 24, 0, 40, 40, 5][..], &[1, 1 << 24, 4, 32], &[0, 3 << 24, 0, 1, 1, 3]]
+            .concat();
+    let described: Vec<u8> =
+        words.into_iter().flat_map(u32::to_le_bytes).chain(*b"\0int\0").collect();
     let types = bpf_syscall_fd(TYPES_LOAD, &[pointer(&described), 0, described.len() as u64])?;
-    // union bpf_attr: map type and key size, value size, flags, ..., BTF fd and key type ID, value type ID.
+    // union bpf_attr: map type and key size, value size, flags, ..., BTF fd and key type ID, value
+    // type ID.
     bpf_syscall_fd(
         MAP_CREATE,
         &[SOCKET_STORAGE | 4 << 32, 12, NO_PREALLOCATION, 0, 0, 0, number(&types) | 1 << 32, 2],
@@ -198,8 +215,8 @@ pub fn store(map: BorrowedFd<'_>, socket: BorrowedFd<'_>, value: &[u32; 3]) -> i
 }
 
 fn load_for(instructions: &[u64], (kind, attachment): (u64, u64), id: u32) -> io::Result<OwnedFd> {
-    // union bpf_attr as 64-bit words: program type and instruction count, instructions, license, ...,
-    // expected attach type (upper half), ..., BTF ID (upper half).
+    // union bpf_attr as 64-bit words: program type and instruction count, instructions, license,
+    // ..., expected attach type (upper half), ..., BTF ID (upper half).
     let mut attributes = [0_u64; 16];
     attributes[0] = kind | (instructions.len() as u64) << 32;
     attributes[1] = pointer(instructions);
@@ -243,9 +260,10 @@ fn bpf_syscall_fd(command: libc::c_int, attributes: &[u64]) -> io::Result<OwnedF
 }
 
 fn bpf_syscall(command: libc::c_int, attributes: &[u64]) -> io::Result<i32> {
-    // SAFETY: the size passed is that of `attributes`. The memory it points to is only read, and outlives the
-    // call.
-    let result =
-        unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes)) };
+    // SAFETY: the size passed is that of `attributes`. The memory it points to is only read, and
+    // outlives the call.
+    let result = unsafe {
+        libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(attributes))
+    };
     i32::try_from(nix::errno::Errno::result(result)?).map_err(io::Error::other)
 }

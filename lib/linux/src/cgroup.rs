@@ -1,5 +1,5 @@
-//! Lists and removes a cgroup's subtree, which its processes may be changing. Cgroup names have no length limit, so the
-//! walk uses descriptors instead of paths.
+//! Lists and removes a cgroup's subtree, which its processes may be changing. Cgroup names have no
+//! length limit, so the walk uses descriptors instead of paths.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::fs::File;
@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, RawDir, fstat, openat, unlinkat};
 
-/// Maximum number of cgroups that a container may create. systemd has one per unit and login session.
+/// Maximum number of cgroups that a container may create. systemd has one per unit and login
+/// session.
 pub const DESCENDANTS_MAX: usize = 512;
 /// Maximum nesting of those cgroups.
 pub const DEPTH_MAX: usize = 16;
@@ -27,8 +28,8 @@ pub fn remove(top: &Path) -> io::Result<()> {
     remove_at(CWD, &CString::new(top.as_os_str().as_bytes())?)
 }
 
-/// Whether the error means that the cgroup no longer exists. The kernel returns `ENODEV` if it was removed while the
-/// file was open or being opened.
+/// Whether the error means that the cgroup no longer exists. The kernel returns `ENODEV` if it was
+/// removed while the file was open or being opened.
 pub fn is_gone(cause: &io::Error) -> bool {
     cause.kind() == io::ErrorKind::NotFound || cause.raw_os_error() == Some(libc::ENODEV)
 }
@@ -62,7 +63,12 @@ fn open_dir(parent: impl AsFd, name: impl rustix::path::Arg) -> io::Result<Owned
 }
 
 fn members(dir: &OwnedFd) -> io::Result<Vec<i32>> {
-    match io::read_to_string(File::from(openat(dir, "cgroup.procs", OFlags::CLOEXEC, Mode::empty())?)) {
+    match io::read_to_string(File::from(openat(
+        dir,
+        "cgroup.procs",
+        OFlags::CLOEXEC,
+        Mode::empty(),
+    )?)) {
         // The processes of a threaded cgroup are listed in its parent.
         Err(cause) if cause.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(Vec::new()),
         text => Ok(text?.lines().filter_map(|line| line.parse().ok()).collect()),
@@ -79,8 +85,8 @@ fn children(dir: &OwnedFd) -> io::Result<Vec<CString>> {
         let mut entries = RawDir::new(listed, buffer.spare_capacity_mut());
         while let Some(entry) = entries.next() {
             let entry = entry?;
-            let is_child =
-                entry.file_type() == FileType::Directory && ![c".", c".."].contains(&entry.file_name());
+            let is_child = entry.file_type() == FileType::Directory
+                && ![c".", c".."].contains(&entry.file_name());
             found.extend(is_child.then(|| entry.file_name().to_owned()));
         }
     }

@@ -1,7 +1,7 @@
 //! Checksums that decide whether data is sent again.
 //!
-//! With XXH3's default secret, whoever controls 16 bytes of a page could change them unnoticed, and a
-//! migration would undo the change. So these use a secret that no task or client knows.
+//! With XXH3's default secret, whoever controls 16 bytes of a page could change them unnoticed, and
+//! a migration would undo the change. So these use a secret that no task or client knows.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
@@ -24,7 +24,8 @@ impl ChecksumKey {
 
     /// Recreates the key whose [`Self::seed`] another node has sent.
     pub fn from_seed(seed: u64) -> Self {
-        let word = |index: usize| XxHash3_64::oneshot_with_seed(seed, &index.to_le_bytes()).to_le_bytes();
+        let word =
+            |index: usize| XxHash3_64::oneshot_with_seed(seed, &index.to_le_bytes()).to_le_bytes();
         Self { seed, secret: std::array::from_fn(word) }
     }
 
@@ -64,7 +65,8 @@ mod tests {
 
     #[test]
     fn crafted_change_is_noticed() {
-        // These two words cancel the default secret, after which only the sum of their neighbors counts.
+        // These two words cancel the default secret, after which only the sum of their neighbors
+        // counts.
         let [before, after] = [[100, 0], [1, 99]].map(|[first, second]| {
             let mut words = [0_u32; 1024];
             words[..2].copy_from_slice(&[0x396c_feb8, first]);

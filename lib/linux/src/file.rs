@@ -1,16 +1,16 @@
 //! Atomic file replacement: readers see either the old or the new content, never a partial write.
 //!
-//! The content is first written to a sibling file with the extension `.new`. Its name is fixed, so killed
-//! writers leave at most one such file behind, which the next writer removes. Concurrent writers take turns
-//! by locking that file. Files have mode 0600 because some hold secrets.
+//! The content is first written to a sibling file with the extension `.new`. Its name is fixed, so
+//! killed writers leave at most one such file behind, which the next writer removes. Concurrent
+//! writers take turns by locking that file. Files have mode 0600 because some hold secrets.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-/// Atomically replaces a file's content, without fsync, so a power loss may corrupt the file. On error the
-/// old content is kept.
+/// Atomically replaces a file's content, without fsync, so a power loss may corrupt the file. On
+/// error the old content is kept.
 pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     replace(path, content, |_| Ok(()))
 }
@@ -26,7 +26,8 @@ fn replace(path: &Path, content: &[u8], finish: fn(&File) -> io::Result<()>) -> 
     let new = path.with_added_extension("new");
     // The lock is held until the file has been renamed or removed.
     let mut file = create_locked(&new)?;
-    let written = file.write_all(content).and_then(|()| finish(&file)).and_then(|()| fs::rename(&new, path));
+    let written =
+        file.write_all(content).and_then(|()| finish(&file)).and_then(|()| fs::rename(&new, path));
     if written.is_err() {
         // Don't leave a partial file behind.
         let _ = fs::remove_file(&new);
@@ -41,24 +42,28 @@ fn create_locked(path: &Path) -> io::Result<File> {
             Ok(file) if lock_if_at(&file, path)? => return Ok(file),
             // Another writer took the file for a leftover before it was locked.
             Ok(_removed) => {}
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => remove_if_abandoned(path)?,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                remove_if_abandoned(path)?
+            }
             Err(error) => return Err(error),
         }
     }
 }
 
-/// Waits for the writer of the file at `path`, and removes the file if that writer was killed. The file is not
-/// reused, because another process may have it open.
+/// Waits for the writer of the file at `path`, and removes the file if that writer was killed. The
+/// file is not reused, because another process may have it open.
 fn remove_if_abandoned(path: &Path) -> io::Result<()> {
     match File::options().write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Ok(file) if !lock_if_at(&file, path)? => Ok(()),
-        // The lock is held during the removal. What cannot be opened, such as a symlink, has no writer.
+        // The lock is held during the removal. What cannot be opened, such as a symlink, has no
+        // writer.
         Ok(_) | Err(_) => fs::remove_file(path),
     }
 }
 
-/// Locks `file`, and returns whether `path` still names it. Only the holder of the lock may rename or remove it.
+/// Locks `file`, and returns whether `path` still names it. Only the holder of the lock may rename
+/// or remove it.
 fn lock_if_at(file: &File, path: &Path) -> io::Result<bool> {
     file.lock()?;
     let locked = file.metadata()?.ino();
@@ -67,20 +72,27 @@ fn lock_if_at(file: &File, path: &Path) -> io::Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
 
     #[test]
     fn replaces_file_with_owner_only_mode() {
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join("state.json");
         fs::write(dir.path().join("state.json.new"), "left by a killed process").expect("write");
-        for (write, content) in [(replace_file as fn(&_, &_) -> _, "1"), (replace_file_durably, "2")] {
+        for (write, content) in
+            [(replace_file as fn(&_, &_) -> _, "1"), (replace_file_durably, "2")]
+        {
             write(&file, content.as_bytes()).expect("replace");
             assert_eq!(fs::read_to_string(&file).expect("read"), content);
         }
         assert_eq!(file.metadata().expect("is there").permissions().mode() & 0o777, 0o600);
-        assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 1, "no temporary file may remain");
+        assert_eq!(
+            fs::read_dir(dir.path()).expect("list").count(),
+            1,
+            "no temporary file may remain"
+        );
     }
 
     #[test]
@@ -95,16 +107,24 @@ mod tests {
             }
         };
         std::thread::scope(|scope| (0..4).for_each(|byte| drop(scope.spawn(move || write(byte)))));
-        assert_eq!(fs::read_dir(dir.path()).expect("list").count(), 1, "no temporary file may remain");
+        assert_eq!(
+            fs::read_dir(dir.path()).expect("list").count(),
+            1,
+            "no temporary file may remain"
+        );
     }
 
     #[test]
     fn leftover_symlink_is_not_followed() {
         let dir = tempfile::tempdir().expect("a directory");
-        let [file, new, other] = ["state.json", "state.json.new", "other"].map(|name| dir.path().join(name));
+        let [file, new, other] =
+            ["state.json", "state.json.new", "other"].map(|name| dir.path().join(name));
         fs::write(&other, "untouched").expect("write");
         std::os::unix::fs::symlink(&other, new).expect("link");
         replace_file(&file, b"1").expect("replace");
-        assert_eq!([file, other].map(|path| fs::read_to_string(path).expect("read")), ["1", "untouched"]);
+        assert_eq!(
+            [file, other].map(|path| fs::read_to_string(path).expect("read")),
+            ["1", "untouched"]
+        );
     }
 }

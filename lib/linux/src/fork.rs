@@ -40,23 +40,33 @@ struct CloneArgs {
     cgroup: u64,
 }
 
-/// Forks the caller, and returns in both processes. Unless the caller is single-threaded, like the shim,
-/// the child may only make system calls. It must end with an exec or [`exit_now`].
+/// Forks the caller, and returns in both processes. Unless the caller is single-threaded, like the
+/// shim, the child may only make system calls. It must end with an exec or [`exit_now`].
 pub fn clone3(options: &CloneOptions<'_>) -> io::Result<Forked> {
     let widen = |value: i32| u64::from(value.cast_unsigned());
-    assert_eq!(options.flags & widen(libc::CLONE_VM), 0, "the child needs its own copy of the memory");
+    assert_eq!(
+        options.flags & widen(libc::CLONE_VM),
+        0,
+        "the child needs its own copy of the memory"
+    );
     let mut pidfd: RawFd = -1;
     let args = CloneArgs {
-        flags: options.flags | options.cgroup.map_or(0, |_| CLONE_INTO_CGROUP) | widen(libc::CLONE_PIDFD),
+        flags: options.flags
+            | options.cgroup.map_or(0, |_| CLONE_INTO_CGROUP)
+            | widen(libc::CLONE_PIDFD),
         pidfd: (&raw mut pidfd).expose_provenance() as u64,
         // With CLONE_PARENT the exit signal is inherited and must not be set.
-        exit_signal: if options.flags & widen(libc::CLONE_PARENT) == 0 { widen(libc::SIGCHLD) } else { 0 },
+        exit_signal: if options.flags & widen(libc::CLONE_PARENT) == 0 {
+            widen(libc::SIGCHLD)
+        } else {
+            0
+        },
         cgroup: options.cgroup.map_or(0, |fd| widen(fd.as_raw_fd())),
         ..CloneArgs::default()
     };
-    // SAFETY: `args` is a live clone_args of the given size, and `pidfd` is a live i32. With no stack and no
-    // CLONE_VM, the child gets a copy of this memory, as after fork. The caller is single-threaded or its child
-    // takes no lock, so none that a missing thread holds is used.
+    // SAFETY: `args` is a live clone_args of the given size, and `pidfd` is a live i32. With no
+    // stack and no CLONE_VM, the child gets a copy of this memory, as after fork. The caller is
+    // single-threaded or its child takes no lock, so none that a missing thread holds is used.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of::<CloneArgs>()) };
     match i32::try_from(pid) {
         Ok(0) => Ok(Forked::Child),

@@ -35,8 +35,8 @@ impl InodeGoal {
         File::options().write(true).open(path).map(Self)
     }
 
-    /// Sets the goal. A number beyond the file system's last inode is ignored by the kernel, so check
-    /// the number that a file gets.
+    /// Sets the goal. A number beyond the file system's last inode is ignored by the kernel, so
+    /// check the number that a file gets.
     pub fn set(&self, inode: u64) -> io::Result<()> {
         self.0.write_all_at(inode.to_string().as_bytes(), 0)
     }

@@ -1,5 +1,5 @@
-//! Wrappers for Linux facilities that several crates share: BPF, clocks, errors, atomic file writes, forking,
-//! `mountinfo` and pidfds.
+//! Wrappers for Linux facilities that several crates share: BPF, clocks, errors, atomic file
+//! writes, forking, `mountinfo` and pidfds.
 
 pub mod background;
 pub mod bpf;

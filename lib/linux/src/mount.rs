@@ -22,8 +22,8 @@ pub fn attach(mount: impl AsFd, dir: &Path) -> io::Result<()> {
     Ok(move_mount(mount, "", CWD, dir, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
 }
 
-/// Unmounts `dir`, even if it is in use, and removes it. That also unmounts the copies in other mount
-/// namespaces. Does nothing if `dir` is missing.
+/// Unmounts `dir`, even if it is in use, and removes it. That also unmounts the copies in other
+/// mount namespaces. Does nothing if `dir` is missing.
 pub fn remove_mount(dir: &Path) -> io::Result<()> {
     match unmount(dir, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
         Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
@@ -42,9 +42,11 @@ pub fn remove_mount(dir: &Path) -> io::Result<()> {
 /// Fails unless both paths are on the file system of their common ancestor.
 pub fn link_across_mounts(existing: &Path, new: &Path) -> io::Result<()> {
     let split = |top| Some((top, existing.strip_prefix(top).ok()?, new.strip_prefix(top).ok()?));
-    let (top, existing, new) = existing.ancestors().find_map(split).ok_or(ErrorKind::InvalidInput)?;
+    let (top, existing, new) =
+        existing.ancestors().find_map(split).ok_or(ErrorKind::InvalidInput)?;
 
     // The copy has no submounts.
-    let top = open_tree(CWD, top, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+    let top =
+        open_tree(CWD, top, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
     Ok(linkat(&top, existing, &top, new, AtFlags::empty())?)
 }

@@ -8,8 +8,9 @@ use std::thread::{self, JoinHandle};
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// A directory in `/proc` whose `root` and `mountinfo` cover a whole mount namespace. For a chrooted process, that is
-/// the directory of a thread which has entered the namespace, and waits there until this value is dropped.
+/// A directory in `/proc` whose `root` and `mountinfo` cover a whole mount namespace. For a
+/// chrooted process, that is the directory of a thread which has entered the namespace, and waits
+/// there until this value is dropped.
 #[derive(Debug)]
 pub struct MountView {
     dir: PathBuf,
@@ -32,8 +33,8 @@ impl MountView {
         let (report, entered) = channel();
         let (stop, stopped) = channel();
         let thread = thread::Builder::new().name("mount-view".to_owned()).spawn(move || {
-            let result =
-                unshare(CloneFlags::CLONE_FS).and_then(|()| setns(namespace, CloneFlags::CLONE_NEWNS));
+            let result = unshare(CloneFlags::CLONE_FS)
+                .and_then(|()| setns(namespace, CloneFlags::CLONE_NEWNS));
             let _sent = report.send(result.map(|()| nix::unistd::gettid()));
             let _dropped = stopped.recv();
         })?;

@@ -1,6 +1,8 @@
-//! Parses `/proc/PID/mountinfo` (proc_pid_mountinfo(5)), and finds a process's cgroups in it (cgroups(7)).
+//! Parses `/proc/PID/mountinfo` (proc_pid_mountinfo(5)), and finds a process's cgroups in it
+//! (cgroups(7)).
 //!
-//! The `procfs` crate leaves the kernel's octal escapes in paths, so it would miss a mount point with a space.
+//! The `procfs` crate leaves the kernel's octal escapes in paths, so it would miss a mount point
+//! with a space.
 
 use std::path::{Path, PathBuf};
 
@@ -22,8 +24,8 @@ pub struct MountEntry<'a> {
     pub super_options: &'a str,
 }
 
-/// Parses `/proc/PID/mountinfo` into its mounts, in order. Of several mounts at one mount point, the last is
-/// on top.
+/// Parses `/proc/PID/mountinfo` into its mounts, in order. Of several mounts at one mount point,
+/// the last is on top.
 pub fn mounts(mountinfo: &str) -> impl Iterator<Item = MountEntry<'_>> {
     mountinfo.lines().filter_map(MountEntry::parse)
 }
@@ -33,15 +35,16 @@ impl MountEntry<'_> {
         self.super_options.split(',').any(|option| option == name)
     }
 
-    /// If this mount is a cgroup hierarchy, returns the directory of a process's cgroup in it. `memberships`
-    /// is the process's `/proc/PID/cgroup`.
+    /// If this mount is a cgroup hierarchy, returns the directory of a process's cgroup in it.
+    /// `memberships` is the process's `/proc/PID/cgroup`.
     pub fn cgroup_dir(&self, memberships: &str) -> Option<PathBuf> {
         let is_this_hierarchy = |controllers: &str| match self.fs_type {
             "cgroup2" => controllers.is_empty(),
             "cgroup" => controllers.split(',').any(|name| self.has_super_option(name)),
             _ => false,
         };
-        let mut cgroups = memberships.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+        let mut cgroups =
+            memberships.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
         let (_, path) = cgroups.find(|(controllers, _)| is_this_hierarchy(controllers))?;
         Some(self.point.join(Path::new(path).strip_prefix(&self.root).ok()?))
     }
@@ -75,7 +78,9 @@ mod tests {
     #[test]
     fn parses_optional_fields_and_escapes() {
         let mount =
-            mounts(r"36 35 98:0 /r /mnt\040x\134040 ro,noatime master:1 - ext3 /dev/root rw").next().unwrap();
+            mounts(r"36 35 98:0 /r /mnt\040x\134040 ro,noatime master:1 - ext3 /dev/root rw")
+                .next()
+                .unwrap();
         assert_eq!(
             (mount.id, mount.device, mount.options, mount.fs_type),
             (36, "98:0", "ro,noatime", "ext3")

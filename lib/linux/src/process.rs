@@ -26,12 +26,15 @@ pub fn has_exited(pidfd: impl AsFd) -> bool {
     wait_readable(pidfd, Duration::ZERO).unwrap_or(false)
 }
 
-/// Waits until `fd` is readable or hung up, and returns false on timeout. A pidfd becomes readable when its
-/// process exits.
+/// Waits until `fd` is readable or hung up, and returns false on timeout. A pidfd becomes readable
+/// when its process exits.
 pub fn wait_readable(fd: impl AsFd, timeout: Duration) -> io::Result<bool> {
     let started = Instant::now();
     let ready = retry_on_intr(|| {
-        let left = timeout.saturating_sub(started.elapsed()).try_into().map_err(|_too_long| Errno::INVAL)?;
+        let left = timeout
+            .saturating_sub(started.elapsed())
+            .try_into()
+            .map_err(|_too_long| Errno::INVAL)?;
         poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&left))
     });
     Ok(ready? > 0)
@@ -44,20 +47,22 @@ pub fn wait_either(first: impl AsFd, second: impl AsFd) -> io::Result<[bool; 2]>
     Ok(fds.map(|fd| !fd.revents().is_empty()))
 }
 
-/// Opens a process's memory for reading and writing, regardless of page protection (proc_pid_mem(5)).
+/// Opens a process's memory for reading and writing, regardless of page protection
+/// (proc_pid_mem(5)).
 pub fn open_memory(pid: i32) -> io::Result<File> {
     File::options().read(true).write(true).open(format!("/proc/{pid}/mem"))
 }
 
-/// Lists a process's file descriptors whose link in `/proc/PID/fd` has a wanted target. Empty if the process
-/// has exited.
+/// Lists a process's file descriptors whose link in `/proc/PID/fd` has a wanted target. Empty if
+/// the process has exited.
 pub fn descriptors(pid: i32, is_wanted: impl Fn(&Path) -> bool) -> io::Result<Vec<i32>> {
     let list = || {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
             let entry = entry?;
             if fs::read_link(entry.path()).is_ok_and(|target| is_wanted(&target)) {
-                numbers.extend(entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+                numbers
+                    .extend(entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
             }
         }
         Ok(numbers)

@@ -24,8 +24,8 @@ pub struct Mac(pub [u8; 6]);
 impl Mac {
     pub(crate) const BROADCAST: Mac = Mac([0xff; 6]);
 
-    /// Derives the MAC address for an IP address in the cluster network: `02:d7` followed by the four bytes
-    /// of `ip`.
+    /// Derives the MAC address for an IP address in the cluster network: `02:d7` followed by the
+    /// four bytes of `ip`.
     pub fn of(ip: Ipv4Addr) -> Self {
         let [a, b, c, d] = ip.octets();
         Self([MAC_PREFIX[0], MAC_PREFIX[1], a, b, c, d])
@@ -45,8 +45,9 @@ impl fmt::Display for Mac {
     }
 }
 
-/// Returns the interface name of the host end of a task instance's veth pair: at most 15 bytes, and stable
-/// across restarts. Users choose the names of tasks, so it has 78 bits of a cryptographic hash.
+/// Returns the interface name of the host end of a task instance's veth pair: at most 15 bytes, and
+/// stable across restarts. Users choose the names of tasks, so it has 78 bits of a cryptographic
+/// hash.
 pub fn host_end_name(instance: &str) -> String {
     let hash = URL_SAFE_NO_PAD.encode(digest(&SHA256, instance.as_bytes()));
     format!("{HOST_END_PREFIX}{hash:.13}")
@@ -70,6 +71,9 @@ mod tests {
         assert_eq!(host_end_name(&"long".repeat(60)).len(), 15);
         assert_ne!(host_end_name("redis-0@3"), host_end_name("redis-0@4"));
         // These collide in FNV-1a.
-        assert_ne!(host_end_name("gghgjhccjkdin-0.shop@10"), host_end_name("nijioifadmdbo-0.team@10"));
+        assert_ne!(
+            host_end_name("gghgjhccjkdin-0.shop@10"),
+            host_end_name("nijioifadmdbo-0.team@10")
+        );
     }
 }

@@ -1,8 +1,9 @@
 //! Builds and parses ARP messages (RFC 826).
 //!
-//! A task's MAC is derived from its IP address and survives migration, and Dray's bridges don't learn. An ARP
-//! reply therefore needs no lookup, and traffic doesn't depend on gratuitous ARP. Announcements only serve
-//! caches that Dray doesn't program, such as that of a neighbor probing its entries.
+//! A task's MAC is derived from its IP address and survives migration, and Dray's bridges don't
+//! learn. An ARP reply therefore needs no lookup, and traffic doesn't depend on gratuitous ARP.
+//! Announcements only serve caches that Dray doesn't program, such as that of a neighbor probing
+//! its entries.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -15,7 +16,8 @@ use crate::sys::OFFLOAD_HEADER_BYTES;
 /// Size of an Ethernet frame that carries an ARP message.
 const FRAME_BYTES: usize = 42;
 
-/// EtherType, hardware type, protocol type and address lengths of an ARP message for IPv4 over Ethernet.
+/// EtherType, hardware type, protocol type and address lengths of an ARP message for IPv4 over
+/// Ethernet.
 const ARP_IPV4_HEADER: [u8; 8] = [0x08, 0x06, 0, 1, 8, 0, 6, 4];
 
 /// A gratuitous ARP announcement could not be sent.
@@ -51,7 +53,10 @@ impl ArpMessage {
             _ => return None,
         };
         let host = |at: usize| {
-            Some((Mac(*frame[at..].first_chunk()?), Ipv4Addr::from(*frame[at + 6..].first_chunk::<4>()?)))
+            Some((
+                Mac(*frame[at..].first_chunk()?),
+                Ipv4Addr::from(*frame[at + 6..].first_chunk::<4>()?),
+            ))
         };
         Some(ArpMessage { operation, sender: host(22)?, target: host(32)? })
     }
@@ -85,10 +90,11 @@ pub(crate) struct ArpRequest {
 }
 
 impl ArpRequest {
-    /// Parses an Ethernet frame read from a packet socket. Returns `None` unless it is an ARP request.
+    /// Parses an Ethernet frame read from a packet socket. Returns `None` unless it is an ARP
+    /// request.
     pub(crate) fn parse(packet: &[u8]) -> Option<ArpRequest> {
-        let message =
-            ArpMessage::parse(packet).filter(|message| message.operation == ArpOperation::Request)?;
+        let message = ArpMessage::parse(packet)
+            .filter(|message| message.operation == ArpOperation::Request)?;
         Some(ArpRequest { address: message.target.1, sender: message.sender })
     }
 
@@ -111,7 +117,11 @@ impl NodeNetwork {
     pub(crate) fn arp_reply(&self, request: &ArpRequest) -> Vec<u8> {
         // The resolver is a second address of the bridge.
         let is_resolver = request.address == self.spec().resolver;
-        request.reply(Mac::of(if is_resolver { self.spec().overlay.addr() } else { request.address }))
+        request.reply(Mac::of(if is_resolver {
+            self.spec().overlay.addr()
+        } else {
+            request.address
+        }))
     }
 
     /// Broadcasts a gratuitous ARP for a local task to every container on this node's bridge.
@@ -121,7 +131,8 @@ impl NodeNetwork {
     }
 }
 
-/// Builds an ARP announcement (RFC 5227, section 3): a broadcast request for the sender's own address.
+/// Builds an ARP announcement (RFC 5227, section 3): a broadcast request for the sender's own
+/// address.
 fn announcement(address: Ipv4Addr) -> Vec<u8> {
     ArpRequest::build(address, address)
 }

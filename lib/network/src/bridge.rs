@@ -1,8 +1,8 @@
-//! A node's two bridges: `dray0` connects its containers, and `dray-void` is always down and isolates its
-//! ports.
+//! A node's two bridges: `dray0` connects its containers, and `dray-void` is always down and
+//! isolates its ports.
 //!
-//! A port of a bridge that is down neither receives nor sends, and the node's own network stack never sees
-//! its frames. A task's traffic is blocked by attaching its veth to such a bridge (see
+//! A port of a bridge that is down neither receives nor sends, and the node's own network stack
+//! never sees its frames. A task's traffic is blocked by attaching its veth to such a bridge (see
 //! [`crate::ingress_block`]).
 //!
 //! MAC learning is disabled on all ports of `dray0`; see the crate documentation.
@@ -16,7 +16,8 @@ use crate::netlink::{Link, LinkError, Netlink, by_index};
 /// The bridge that connects a node's containers.
 pub const BRIDGE: &str = "dray0";
 
-/// The Linux bridge that is always down. Attaching a task's veth to it blocks all of the task's traffic.
+/// The Linux bridge that is always down. Attaching a task's veth to it blocks all of the task's
+/// traffic.
 pub const VOID_BRIDGE: &str = "dray-void";
 
 /// The desired state of a Linux bridge.
@@ -47,7 +48,11 @@ pub enum BridgeStep {
 }
 
 /// Lists the changes that bring a Linux bridge to its desired state, without applying them.
-pub fn plan_bridge(want: &BridgeSpec, have: Option<&Link>, addresses: &[Ipv4Net]) -> Vec<BridgeStep> {
+pub fn plan_bridge(
+    want: &BridgeSpec,
+    have: Option<&Link>,
+    addresses: &[Ipv4Net],
+) -> Vec<BridgeStep> {
     let mut steps = Vec::new();
     match (have, want.mac) {
         (None, _) => steps.push(BridgeStep::Create),
@@ -82,7 +87,11 @@ pub async fn ensure_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<Link,
     netlink.get(want.name).await
 }
 
-async fn apply_bridge_step(netlink: &Netlink, want: &BridgeSpec, step: BridgeStep) -> Result<(), LinkError> {
+async fn apply_bridge_step(
+    netlink: &Netlink,
+    want: &BridgeSpec,
+    step: BridgeStep,
+) -> Result<(), LinkError> {
     let name = want.name;
     if step == BridgeStep::Create {
         return create_bridge(netlink, want).await;
@@ -92,9 +101,13 @@ async fn apply_bridge_step(netlink: &Netlink, want: &BridgeSpec, step: BridgeSte
     match step {
         BridgeStep::Create => Ok(()),
         BridgeStep::SetMac(mac) => {
-            netlink.change("set the MAC address of", name, change.address(mac.0.to_vec()).build()).await
+            netlink
+                .change("set the MAC address of", name, change.address(mac.0.to_vec()).build())
+                .await
         }
-        BridgeStep::SetMtu(mtu) => netlink.change("set the MTU of", name, change.mtu(mtu).build()).await,
+        BridgeStep::SetMtu(mtu) => {
+            netlink.change("set the MTU of", name, change.mtu(mtu).build()).await
+        }
         BridgeStep::DropAddress(address) => netlink.drop_address(&link, address).await,
         BridgeStep::AddAddress(address) => netlink.add_address(&link, address).await,
         BridgeStep::Up => netlink.change("bring up", name, change.up().build()).await,
@@ -102,8 +115,8 @@ async fn apply_bridge_step(netlink: &Netlink, want: &BridgeSpec, step: BridgeSte
     }
 }
 
-/// Creates the bridge explicitly down, because rtnetlink's default message would bring it up. Multicast
-/// snooping is off so that multicast works in the flat network without a querier.
+/// Creates the bridge explicitly down, because rtnetlink's default message would bring it up.
+/// Multicast snooping is off so that multicast works in the flat network without a querier.
 async fn create_bridge(netlink: &Netlink, want: &BridgeSpec) -> Result<(), LinkError> {
     let mut message = LinkBridge::new(want.name).mcast_snooping(false).down();
     if let Some(mac) = want.mac {
@@ -121,26 +134,31 @@ pub(crate) async fn attach(netlink: &Netlink, port: &Link, bridge: u32) -> Resul
     netlink.change("change the bridge of", &port.name, message).await
 }
 
-/// The purpose of a port of the container bridge `dray0`, which determines the flooded Ethernet frames it
-/// receives in addition to those forwarded to it.
+/// The purpose of a port of the container bridge `dray0`, which determines the flooded Ethernet
+/// frames it receives in addition to those forwarded to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PortRole {
     /// The bridge port of a task's veth. Receives broadcast, multicast and unknown unicast frames.
     Instance,
-    /// The bridge port where Ethernet frames for frozen tasks are buffered during a migration. Receives no
-    /// flooded frames.
+    /// The bridge port where Ethernet frames for frozen tasks are buffered during a migration.
+    /// Receives no flooded frames.
     Buffer,
-    /// The VXLAN port to other nodes. Receives no flooded frames. The kernel answers ARP requests for
-    /// addresses forwarded to it.
+    /// The VXLAN port to other nodes. Receives no flooded frames. The kernel answers ARP requests
+    /// for addresses forwarded to it.
     Tunnel,
-    /// The bridge port on which the agent sees traffic to IP addresses whose node is unknown. Receives ARP
-    /// requests that the kernel can't answer and unknown unicast frames, but nothing from the VXLAN tunnel.
+    /// The bridge port on which the agent sees traffic to IP addresses whose node is unknown.
+    /// Receives ARP requests that the kernel can't answer and unknown unicast frames, but nothing
+    /// from the VXLAN tunnel.
     Miss,
 }
 
-/// Disables MAC learning on a bridge port and sets its flooding options. Call this whenever the port joins a
-/// bridge, because leaving one resets the options.
-pub(crate) async fn set_port(netlink: &Netlink, port: &Link, role: PortRole) -> Result<(), LinkError> {
+/// Disables MAC learning on a bridge port and sets its flooding options. Call this whenever the
+/// port joins a bridge, because leaving one resets the options.
+pub(crate) async fn set_port(
+    netlink: &Netlink,
+    port: &Link,
+    role: PortRole,
+) -> Result<(), LinkError> {
     let floods = matches!(role, PortRole::Instance | PortRole::Miss);
     let message = LinkBridgePort::new(port.index)
         .learning(false)
@@ -190,7 +208,11 @@ mod tests {
         let address = spec().addresses[0];
         let other: Ipv4Net = "10.88.0.3/16".parse().unwrap();
         let check = |have: Option<Link>, addresses: &[Ipv4Net], want: &[BridgeStep]| {
-            assert_eq!(plan_bridge(&spec(), have.as_ref(), addresses), want, "{have:?} {addresses:?}");
+            assert_eq!(
+                plan_bridge(&spec(), have.as_ref(), addresses),
+                want,
+                "{have:?} {addresses:?}"
+            );
         };
         use BridgeStep::{AddAddress, Create, DropAddress, SetMac, SetMtu, Up};
         check(None, &[], &[Create, SetMtu(1450), AddAddress(address), Up]);
@@ -204,7 +226,8 @@ mod tests {
 
     #[test]
     fn void_bridge_is_down_without_addresses() {
-        let void = BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: vec![], mtu: 1450, up: false };
+        let void =
+            BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: vec![], mtu: 1450, up: false };
         let stray: Ipv4Net = "10.1.1.1/24".parse().unwrap();
         assert_eq!(
             plan_bridge(&void, Some(&link()), &[stray]),

@@ -32,31 +32,38 @@ pub enum AbortConnectionsError {
 }
 
 impl NodeNetwork {
-    /// Sets the overlay MTU, capped at what this node's underlay allows. It applies to `containers`,
-    /// including their open connections, and to containers that are connected later.
+    /// Sets the overlay MTU, capped at what this node's underlay allows. It applies to
+    /// `containers`, including their open connections, and to containers that are connected later.
     pub async fn set_overlay_mtu(&self, mtu: u32, containers: &[NetNs]) -> Result<(), LinkError> {
         let mtu = mtu.min(self.largest_mtu);
         self.mtu.store(mtu, Ordering::Relaxed);
         for container in containers {
             set_mtu(&Netlink::open_in(container)?, |name| name == CONTAINER_END, mtu).await?;
         }
-        let is_overlay_link =
-            |name: &str| [BRIDGE, VOID_BRIDGE, TUNNEL].contains(&name) || name.starts_with(HOST_END_PREFIX);
+        let is_overlay_link = |name: &str| {
+            [BRIDGE, VOID_BRIDGE, TUNNEL].contains(&name) || name.starts_with(HOST_END_PREFIX)
+        };
         set_mtu(&self.netlink, is_overlay_link, mtu).await
     }
 }
 
-async fn set_mtu(netlink: &Netlink, is_selected: impl Fn(&str) -> bool, mtu: u32) -> Result<(), LinkError> {
-    for link in netlink.list().await?.iter().filter(|link| is_selected(&link.name) && link.mtu != mtu) {
+async fn set_mtu(
+    netlink: &Netlink,
+    is_selected: impl Fn(&str) -> bool,
+    mtu: u32,
+) -> Result<(), LinkError> {
+    for link in
+        netlink.list().await?.iter().filter(|link| is_selected(&link.name) && link.mtu != mtu)
+    {
         netlink.change("set the MTU of", &link.name, by_index(link.index).mtu(mtu).build()).await?;
     }
     Ok(())
 }
 
 impl NetNs {
-    /// Aborts all connections in this namespace to the given addresses. Their sockets fail immediately with
-    /// `ECONNABORTED`, and UDP sockets are disconnected. Blocks for a few milliseconds. Does nothing on a
-    /// kernel that can't destroy sockets.
+    /// Aborts all connections in this namespace to the given addresses. Their sockets fail
+    /// immediately with `ECONNABORTED`, and UDP sockets are disconnected. Blocks for a few
+    /// milliseconds. Does nothing on a kernel that can't destroy sockets.
     pub fn abort_connections(
         &self,
         transport: Transport,

@@ -4,14 +4,11 @@
 //! dray-vx --datagram to another node's tunnel--> dray-wg --encrypted--> dray-wg of that node --> its dray-vx
 //! ```
 //!
-//! A routing rule sends the VXLAN datagrams through the WireGuard link, transparently to the tunnel. The
-//! private key is generated on the node and stored only in the kernel. An existing link with the same name is
-//! reused: a userspace implementation may have created it on a kernel without WireGuard.
+//! A routing rule sends the VXLAN datagrams through the WireGuard link, transparently to the
+//! tunnel. The private key is generated on the node and stored only in the kernel. An existing link
+//! with the same name is reused: a userspace implementation may have created it on a kernel without
+//! WireGuard.
 
-use crate::node::{
-    NodeNetwork, NodeNetworkError, WIREGUARD_LINK, WIREGUARD_OVERHEAD_BYTES, ensure_wireguard_route,
-    set_sysctl, underlay_mtu,
-};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::Ipv4Addr;
@@ -20,11 +17,16 @@ use rtnetlink::LinkWireguard;
 
 use crate::netlink::{LinkError, Netlink, by_index};
 use crate::netns::NetNsError;
+use crate::node::{
+    NodeNetwork, NodeNetworkError, WIREGUARD_LINK, WIREGUARD_OVERHEAD_BYTES,
+    ensure_wireguard_route, set_sysctl, underlay_mtu,
+};
 use crate::tool;
 
 /// The binary that configures WireGuard keys and peers.
 const WG: &str = "wg";
-/// Placeholder IP address of the WireGuard interface. It is the same on every node and carries no traffic.
+/// Placeholder IP address of the WireGuard interface. It is the same on every node and carries no
+/// traffic.
 const WIREGUARD_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 47, 89);
 /// WireGuard's default UDP port.
 pub const WIREGUARD_PORT: u16 = 51820;
@@ -41,7 +43,8 @@ pub enum EncryptionError {
     /// The WireGuard interface, its route or its routing rule could not be created.
     #[error("failed to set up the WireGuard link (the kernel must support WireGuard)")]
     Link(#[from] LinkError),
-    /// No network interface has the node's underlay (physical network) address, or its MTU is too small.
+    /// No network interface has the node's underlay (physical network) address, or its MTU is too
+    /// small.
     #[error(transparent)]
     Underlay(#[from] NodeNetworkError),
     /// The node's network namespace could not be entered.
@@ -49,8 +52,8 @@ pub enum EncryptionError {
     Namespace(#[from] NetNsError),
 }
 
-/// Sets up the WireGuard link, routes UDP traffic to `port` on other nodes through it, and returns this
-/// node's public key. Idempotent: an existing link and key are kept.
+/// Sets up the WireGuard link, routes UDP traffic to `port` on other nodes through it, and returns
+/// this node's public key. Idempotent: an existing link and key are kept.
 pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, EncryptionError> {
     let netlink = Netlink::open()?;
     if netlink.find(WIREGUARD_LINK).await?.is_none() {
@@ -63,8 +66,8 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
     }
     let mtu = underlay_mtu(&netlink, underlay).await? - WIREGUARD_OVERHEAD_BYTES;
     let link = netlink.get(WIREGUARD_LINK).await?;
-    // Routing is asymmetric here, so use loose reverse path filtering. The kernel applies it only to links
-    // that have an address.
+    // Routing is asymmetric here, so use loose reverse path filtering. The kernel applies it only
+    // to links that have an address.
     set_sysctl(&format!("net/ipv4/conf/{WIREGUARD_LINK}/rp_filter"), "2");
     netlink.add_address(&link, WIREGUARD_ADDRESS.into()).await?;
     let link = link.index;
@@ -74,28 +77,36 @@ pub async fn ensure_encryption(underlay: Ipv4Addr, port: u16) -> Result<String, 
 }
 
 impl NodeNetwork {
-    /// Replaces the WireGuard peers with `nodes`, a map from underlay address to public key. Blocks for a few
-    /// milliseconds.
-    pub fn set_wireguard_peers(&self, nodes: &BTreeMap<Ipv4Addr, String>) -> Result<(), EncryptionError> {
+    /// Replaces the WireGuard peers with `nodes`, a map from underlay address to public key. Blocks
+    /// for a few milliseconds.
+    pub fn set_wireguard_peers(
+        &self,
+        nodes: &BTreeMap<Ipv4Addr, String>,
+    ) -> Result<(), EncryptionError> {
         self.namespace().run(|| {
             let known = wg(&["show", WIREGUARD_LINK, "allowed-ips"], "")?;
             let changes = peer_changes(&known, nodes);
             if changes.is_empty() {
                 return Ok(());
             }
-            let arguments = ["set", WIREGUARD_LINK].into_iter().chain(changes.iter().map(String::as_str));
+            let arguments =
+                ["set", WIREGUARD_LINK].into_iter().chain(changes.iter().map(String::as_str));
             wg(&arguments.collect::<Vec<_>>(), "").map(drop)
         })?
     }
 }
 
-/// Returns the `wg set` arguments that turn the current peers, as listed by `wg show`, into `nodes`.
+/// Returns the `wg set` arguments that turn the current peers, as listed by `wg show`, into
+/// `nodes`.
 fn peer_changes(known: &str, nodes: &BTreeMap<Ipv4Addr, String>) -> Vec<String> {
     let known = known.lines().filter_map(|line| line.split_once('\t'));
-    let known: BTreeSet<(String, String)> = known.map(|(key, ip)| (key.to_owned(), ip.to_owned())).collect();
+    let known: BTreeSet<(String, String)> =
+        known.map(|(key, ip)| (key.to_owned(), ip.to_owned())).collect();
     let wanted: BTreeSet<(String, String)> =
         nodes.iter().map(|(address, key)| (key.clone(), format!("{address}/32"))).collect();
-    let gone = known.difference(&wanted).map(|(key, _)| ["peer", key, "remove"].map(str::to_owned).to_vec());
+    let gone = known
+        .difference(&wanted)
+        .map(|(key, _)| ["peer", key, "remove"].map(str::to_owned).to_vec());
     let new = wanted.difference(&known).map(|(key, range)| {
         let endpoint = format!("{}:{WIREGUARD_PORT}", range.trim_end_matches("/32"));
         ["peer", key, "endpoint", &endpoint, "allowed-ips", range].map(str::to_owned).to_vec()
@@ -122,8 +133,12 @@ mod tests {
         let node = |last| Ipv4Addr::new(10, 77, 0, last);
         let nodes = [(node(2), "b".to_owned()), (node(3), "new".to_owned())].into();
         let known = "b\t10.77.0.2/32\nold\t10.77.0.3/32\n";
-        let wanted = "peer old remove peer new endpoint 10.77.0.3:51820 allowed-ips 10.77.0.3/32".split(' ');
+        let wanted =
+            "peer old remove peer new endpoint 10.77.0.3:51820 allowed-ips 10.77.0.3/32".split(' ');
         assert_eq!(peer_changes(known, &nodes), wanted.collect::<Vec<_>>());
-        assert_eq!(peer_changes("b\t10.77.0.2/32\nnew\t10.77.0.3/32\n", &nodes), Vec::<String>::new());
+        assert_eq!(
+            peer_changes("b\t10.77.0.2/32\nnew\t10.77.0.3/32\n", &nodes),
+            Vec::<String>::new()
+        );
     }
 }

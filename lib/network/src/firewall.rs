@@ -1,30 +1,30 @@
 //! The node's nftables firewall: anti-spoofing, network policy, published ports and NAT.
 //!
-//! [`rules::render`] renders the whole ruleset as one file, which `nft` applies atomically: the node is never
-//! without rules or with only some of them. Dray's tables are named `dray`. Other tables are left alone, and
-//! packets that they drop stay dropped.
+//! [`rules::render`] renders the whole ruleset as one file, which `nft` applies atomically: the
+//! node is never without rules or with only some of them. Dray's tables are named `dray`. Other
+//! tables are left alone, and packets that they drop stay dropped.
 
 mod rules;
 mod sets;
 
-pub(crate) use sets::list_addresses;
-
-use crate::address::HOST_END_PREFIX;
-use crate::flows::{PublishedPort, Transport};
-use crate::{flows, tool};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::Ordering;
 use std::{fs, io};
 
+pub(crate) use sets::list_addresses;
+
+use crate::address::HOST_END_PREFIX;
+use crate::flows::{PublishedPort, Transport};
 use crate::netns::NetNsError;
 use crate::node::{NodeNetwork, set_sysctl};
+use crate::{flows, tool};
 
 /// The binary that loads the ruleset.
 const NFT: &str = "nft";
 
-/// A sample nftables ruleset that tests for kernel features that the firewall needs and that not every kernel
-/// has.
+/// A sample nftables ruleset that tests for kernel features that the firewall needs and that not
+/// every kernel has.
 const PROBE_RULESET: &str = "
 table bridge dray {
     chain probe {
@@ -49,18 +49,18 @@ const HALF_CLOSED_TIMEOUT_S: u32 = 3600;
 /// The input from which a node's firewall ruleset is rendered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FirewallRules {
-    /// The IP address of each task instance on this node. Packets from a task with any other source address
-    /// are dropped.
+    /// The IP address of each task instance on this node. Packets from a task with any other source
+    /// address are dropped.
     pub instances: BTreeMap<String, Ipv4Addr>,
-    /// Tasks on this node that are not migrating. Their external clients are not masqueraded, so the tasks
-    /// see the real client address.
+    /// Tasks on this node that are not migrating. Their external clients are not masqueraded, so
+    /// the tasks see the real client address.
     pub local_tasks: BTreeSet<Ipv4Addr>,
     /// Local tasks with an ingress policy, each with the addresses that may connect to it.
     pub ingress_restricted: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     /// Local tasks that may not connect to hosts outside the cluster.
     pub egress_denied: BTreeSet<Ipv4Addr>,
-    /// Maps each node's underlay address to its overlay address. While it is empty (nodes not known yet),
-    /// VXLAN packets are accepted from any host.
+    /// Maps each node's underlay address to its overlay address. While it is empty (nodes not known
+    /// yet), VXLAN packets are accepted from any host.
     pub nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
     /// The addresses of the schedulers, which needn't be on nodes.
     pub schedulers: BTreeSet<SocketAddr>,
@@ -74,7 +74,8 @@ pub struct FirewallRules {
     pub floating: BTreeMap<Ipv4Addr, FloatingIpRules>,
 }
 
-/// What the firewall must know about one floating IP. The address shares the network policy of its task.
+/// What the firewall must know about one floating IP. The address shares the network policy of its
+/// task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FloatingIpRules {
     pub task: Ipv4Addr,
@@ -96,7 +97,8 @@ pub enum FirewallError {
     /// A network interface's `forwarding` sysctl could not be written.
     #[error("failed to enable IP forwarding in {LINK_SYSCTL_DIR}")]
     Forward(#[source] io::Error),
-    /// Stale conntrack entries could not be deleted, so UDP traffic may still go to tasks that are gone.
+    /// Stale conntrack entries could not be deleted, so UDP traffic may still go to tasks that are
+    /// gone.
     #[error("failed to delete stale UDP conntrack entries")]
     Conntrack(#[source] io::Error),
     /// The node's network namespace could not be entered.
@@ -112,7 +114,8 @@ impl NodeNetwork {
             load("-f", &rules::render(&node, rules))?;
             self.was_router.store(node.is_router, Ordering::Relaxed);
             relax_conntrack();
-            // Enable forwarding only after the rules are loaded, so that all forwarded traffic is filtered.
+            // Enable forwarding only after the rules are loaded, so that all forwarded traffic is
+            // filtered.
             if !node.is_router {
                 enable_link_forwarding().map_err(FirewallError::Forward)?;
             }
@@ -121,7 +124,8 @@ impl NodeNetwork {
         })?
     }
 
-    /// Like [`Self::apply_firewall`], but quicker if `wanted` only adds instances to the rules that are `applied`.
+    /// Like [`Self::apply_firewall`], but quicker if `wanted` only adds instances to the rules that
+    /// are `applied`.
     pub fn update_firewall(
         &self,
         applied: Option<&FirewallRules>,
@@ -135,13 +139,15 @@ impl NodeNetwork {
         self.apply_firewall(wanted)
     }
 
-    /// Lists the floating IPs of other nodes' tasks for which packets from the outside have just arrived here.
+    /// Lists the floating IPs of other nodes' tasks for which packets from the outside have just
+    /// arrived here.
     pub fn forwarded_floating_ips(&self) -> Result<Vec<Ipv4Addr>, FirewallError> {
         self.namespace().run(|| list_addresses("detours").map_err(FirewallError::Read))?
     }
 
-    /// Whether the loaded rules are still there, and right for the machine. Loading `/etc/nftables.conf` flushes
-    /// them, and Docker makes the machine a router. If so, enables forwarding on interfaces that are new.
+    /// Whether the loaded rules are still there, and right for the machine. Loading
+    /// `/etc/nftables.conf` flushes them, and Docker makes the machine a router. If so, enables
+    /// forwarding on interfaces that are new.
     pub fn check_firewall(&self) -> Result<bool, FirewallError> {
         self.namespace().run(|| {
             let is_loaded = sets::are_loaded().map_err(FirewallError::Read)?;
@@ -155,9 +161,9 @@ impl NodeNetwork {
     }
 }
 
-/// Makes conntrack track a TCP connection for as long as its ends use it. By default, conntrack drops a
-/// half-closed connection after a minute and treats out-of-window packets as invalid. Such packets are then
-/// delivered to the node itself, which resets the connection.
+/// Makes conntrack track a TCP connection for as long as its ends use it. By default, conntrack
+/// drops a half-closed connection after a minute and treats out-of-window packets as invalid. Such
+/// packets are then delivered to the node itself, which resets the connection.
 fn relax_conntrack() {
     set_sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "1");
     for state in ["close_wait", "fin_wait"] {
@@ -171,15 +177,15 @@ fn relax_conntrack() {
     }
 }
 
-/// Whether IP forwarding is enabled machine-wide. If so, the firewall leaves forwarded traffic that isn't
-/// Dray's alone.
+/// Whether IP forwarding is enabled machine-wide. If so, the firewall leaves forwarded traffic that
+/// isn't Dray's alone.
 fn is_router() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/ip_forward").is_ok_and(|on| on.trim() == "1")
 }
 
-/// Enables IP forwarding on each existing network interface, so that inbound packets and replies can reach
-/// tasks. The global `ip_forward` stays off, so that a restarted agent can still tell that the machine is not
-/// a router.
+/// Enables IP forwarding on each existing network interface, so that inbound packets and replies
+/// can reach tasks. The global `ip_forward` stays off, so that a restarted agent can still tell
+/// that the machine is not a router.
 fn enable_link_forwarding() -> io::Result<()> {
     for link in fs::read_dir(LINK_SYSCTL_DIR)? {
         let name = link?.file_name().to_string_lossy().into_owned();
@@ -200,7 +206,8 @@ fn enable_link_forwarding() -> io::Result<()> {
     Ok(())
 }
 
-/// Checks that `nft` is installed and that the kernel supports the firewall's features. Changes nothing.
+/// Checks that `nft` is installed and that the kernel supports the firewall's features. Changes
+/// nothing.
 pub fn check_firewall_support() -> Result<(), FirewallError> {
     load("-cf", PROBE_RULESET)
 }

@@ -6,8 +6,20 @@
 //!   container: default route with the source FLOATING --> its node --> client
 //! ```
 //!
-//! No node has the address itself, so none of its own services is reachable there, and a node whose agent is dead
-//! can't claim the address.
+//! No node has the address itself, so none of its own services is reachable there, and a node whose
+//! agent is dead can't claim the address.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
+use tokio::io::unix::AsyncFd;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use crate::address::{Mac, host_end_name};
 use crate::arp::{ArpMessage, ArpOperation};
@@ -15,16 +27,6 @@ use crate::bridge::BRIDGE;
 use crate::netlink::{Link, LinkError, Netlink, ignore_errno};
 use crate::node::NodeNetwork;
 use crate::sys::PacketSocket;
-use ipnet::Ipv4Net;
-use rtnetlink::RouteMessageBuilder;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
-use std::collections::BTreeMap;
-use std::io;
-use std::net::Ipv4Addr;
-use std::time::Duration;
-use tokio::io::unix::AsyncFd;
-use tokio::sync::watch;
-use tokio::time::timeout;
 
 /// Marks the routes to floating IPs as Dray's (`proto 215` in `ip route`).
 const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(0xd7);
@@ -32,7 +34,8 @@ const ROUTE_PROTOCOL: RouteProtocol = RouteProtocol::Other(0xd7);
 const PROBES: u32 = 3;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Sends and receives the ARP messages about one floating IP, on the node's interface to its network.
+/// Sends and receives the ARP messages about one floating IP, on the node's interface to its
+/// network.
 #[derive(Debug)]
 pub struct ArpResponder {
     socket: AsyncFd<PacketSocket>,
@@ -56,7 +59,8 @@ pub enum FloatingIpError {
     Link(#[from] LinkError),
 }
 
-/// Lists the machine's IPv4 addresses, each with its prefix, except those of loopback and Dray's own interfaces.
+/// Lists the machine's IPv4 addresses, each with its prefix, except those of loopback and Dray's
+/// own interfaces.
 pub async fn machine_addresses() -> Result<Vec<Ipv4Net>, LinkError> {
     Ok(uplinks(&Netlink::open()?).await?.into_iter().map(|(address, _)| address).collect())
 }
@@ -65,7 +69,9 @@ pub(crate) async fn uplinks(netlink: &Netlink) -> Result<Vec<(Ipv4Net, Link)>, L
     let mut found = Vec::new();
     for link in netlink.list().await? {
         if link.name != "lo" && !link.name.starts_with("dray") && link.controller.is_none() {
-            found.extend(netlink.addresses(&link).await?.into_iter().map(|address| (address, link.clone())));
+            found.extend(
+                netlink.addresses(&link).await?.into_iter().map(|address| (address, link.clone())),
+            );
         }
     }
     Ok(found)
@@ -73,7 +79,10 @@ pub(crate) async fn uplinks(netlink: &Netlink) -> Result<Vec<(Ipv4Net, Link)>, L
 
 impl NodeNetwork {
     /// Replaces the routes to floating IPs. `wanted` maps each to the IP address of its task.
-    pub async fn set_floating_routes(&self, wanted: &BTreeMap<Ipv4Addr, Ipv4Addr>) -> Result<(), LinkError> {
+    pub async fn set_floating_routes(
+        &self,
+        wanted: &BTreeMap<Ipv4Addr, Ipv4Addr>,
+    ) -> Result<(), LinkError> {
         let routes = self.netlink.handle().route();
         let listed = self.netlink.route_messages().await?;
         let is_wanted = |route: &RouteMessage| {
@@ -81,15 +90,17 @@ impl NodeNetwork {
                 matches!(attribute, RouteAttribute::Destination(RouteAddress::Inet(to)) if wanted.contains_key(to))
             })
         };
-        for stale in
-            listed.into_iter().filter(|route| route.header.protocol == ROUTE_PROTOCOL && !is_wanted(route))
+        for stale in listed
+            .into_iter()
+            .filter(|route| route.header.protocol == ROUTE_PROTOCOL && !is_wanted(route))
         {
             let deleted = ignore_errno(libc::ESRCH, routes.del(stale).execute().await);
             deleted.map_err(LinkError::of("delete a floating IP's route on", BRIDGE))?;
         }
         for (address, task) in wanted {
-            let route =
-                RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(*address, 32).gateway(*task);
+            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(*address, 32)
+                .gateway(*task);
             let route = route.output_interface(self.links.bridge).protocol(ROUTE_PROTOCOL).build();
             let added = routes.add(route).replace().execute().await;
             added.map_err(LinkError::of("add a floating IP's route on", BRIDGE))?;
@@ -118,7 +129,8 @@ impl NodeNetwork {
         let (_, link) = uplinks
             .find(|(own, _)| network.contains(&own.addr()))
             .ok_or(FloatingIpError::NotOnNetwork(network))?;
-        let socket = self.namespace().run(|| PacketSocket::arp(link.index)).map_err(LinkError::from)??;
+        let socket =
+            self.namespace().run(|| PacketSocket::arp(link.index)).map_err(LinkError::from)??;
         Ok(ArpResponder {
             socket: socket.into_async()?,
             link: link.index,
@@ -129,7 +141,8 @@ impl NodeNetwork {
 }
 
 impl ArpResponder {
-    /// Returns the MAC address of another machine that answers for the address (RFC 5227, section 2.1).
+    /// Returns the MAC address of another machine that answers for the address (RFC 5227, section
+    /// 2.1).
     pub async fn probe(&self) -> Result<Option<Mac>, FloatingIpError> {
         for _ in 0..PROBES {
             self.send(ArpOperation::Request, Ipv4Addr::UNSPECIFIED, (Mac([0; 6]), self.address))?;
@@ -141,7 +154,8 @@ impl ArpResponder {
         Ok(None)
     }
 
-    /// Waits until a host asks for the address. Another node's announcement is no such request. Cancel-safe.
+    /// Waits until a host asks for the address. Another node's announcement is no such request.
+    /// Cancel-safe.
     pub async fn next_request(&self) -> Result<ArpRequester, FloatingIpError> {
         let asks = |message: &ArpMessage| {
             message.operation == ArpOperation::Request
@@ -155,7 +169,8 @@ impl ArpResponder {
         self.send(ArpOperation::Reply, self.address, to)
     }
 
-    /// Broadcasts a gratuitous ARP, as a request and as a reply, because some routers heed only one of them.
+    /// Broadcasts a gratuitous ARP, as a request and as a reply, because some routers heed only one
+    /// of them.
     pub fn announce(&self) -> Result<(), FloatingIpError> {
         self.send(ArpOperation::Request, self.address, (Mac([0; 6]), self.address))?;
         self.send(ArpOperation::Reply, self.address, (Mac::BROADCAST, self.address))

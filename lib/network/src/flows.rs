@@ -1,49 +1,49 @@
-//! Connections between tasks and hosts outside the cluster, as tracked by conntrack, and how they survive
-//! migration.
+//! Connections between tasks and hosts outside the cluster, as tracked by conntrack, and how they
+//! survive migration.
 //!
-//! An external connection is tied to the node where it was opened, its *gateway*: that node performs NAT, so
-//! the remote end knows only that node's address. When the task migrates, the source hands these connections
-//! to the target. The target adds a conntrack entry for each, with a mark that identifies the gateway, and
-//! routes the connection's packets there:
+//! An external connection is tied to the node where it was opened, its *gateway*: that node
+//! performs NAT, so the remote end knows only that node's address. When the task migrates, the
+//! source hands these connections to the target. The target adds a conntrack entry for each, with a
+//! mark that identifies the gateway, and routes the connection's packets there:
 //!
 //! ```text
 //!   before:  task on node 1 --> NAT on node 1 --> outside
 //!   after:   task on node 2 --> node 2 routes by mark --> NAT on node 1 --> outside
 //! ```
 //!
-//! Replies reach the task through the overlay like any other packet. The kernel removes the entry when the
-//! connection closes.
+//! Replies reach the task through the overlay like any other packet. The kernel removes the entry
+//! when the connection closes.
 
-use crate::netfilter::{self, NetfilterSocket};
-use crate::service::Service;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 
 use netlink_packet_core::{DefaultNla, NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_netfilter::conntrack::{
-    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP, ProtoTuple, Protocol, Status,
-    Tuple,
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP, ProtoTuple, Protocol,
+    Status, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
 use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute};
 use rtnetlink::packet_route::rule::RuleAttribute;
 use serde::{Deserialize, Serialize};
 
 use crate::bridge::BRIDGE;
+use crate::netfilter::{self, NetfilterSocket};
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
 use crate::node::NodeNetwork;
+use crate::service::Service;
 
-/// Top byte of the conntrack mark of an external connection whose NAT is done by another node (its gateway).
-/// The other bytes are the low bytes of that node's address.
+/// Top byte of the conntrack mark of an external connection whose NAT is done by another node (its
+/// gateway). The other bytes are the low bytes of that node's address.
 pub(crate) const GATEWAY_MARK: u32 = 0xd7 << 24;
 /// Selects the bits of a conntrack mark that hold [`GATEWAY_MARK`].
 pub(crate) const GATEWAY_MARK_MASK: u32 = 0xff << 24;
 
-/// Idle timeouts of the conntrack entries that Dray adds, in seconds. They match those of entries that the
-/// kernel creates itself.
+/// Idle timeouts of the conntrack entries that Dray adds, in seconds. They match those of entries
+/// that the kernel creates itself.
 const TCP_TIMEOUT_S: u32 = 432_000;
 const UDP_TIMEOUT_S: u32 = 180;
 
@@ -51,10 +51,11 @@ const UDP_TIMEOUT_S: u32 = 180;
 const ESTABLISHED: u8 = 3;
 /// The first TCP conntrack state in which both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
-/// Conntrack flag that disables TCP window tracking (`IP_CT_TCP_FLAG_BE_LIBERAL`). Needed for a migrated
-/// task's external connections, of which this node sees only one direction.
+/// Conntrack flag that disables TCP window tracking (`IP_CT_TCP_FLAG_BE_LIBERAL`). Needed for a
+/// migrated task's external connections, of which this node sees only one direction.
 const LIBERAL: u8 = 0x08;
-/// Netlink attributes for the TCP flags of each direction (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and `_REPLY`).
+/// Netlink attributes for the TCP flags of each direction (`CTA_PROTOINFO_TCP_FLAGS_ORIGINAL` and
+/// `_REPLY`).
 const TCP_FLAGS_ORIGINAL: u16 = 4;
 const TCP_FLAGS_REPLY: u16 = 5;
 
@@ -66,8 +67,8 @@ pub struct Flow {
     /// The external peer's address and port.
     pub outside: SocketAddrV4,
     pub transport: Transport,
-    /// Overlay address of the node that performs NAT for the connection. `None` for a UDP flow from a floating
-    /// IP, which is tracked only so that the firewall admits its replies.
+    /// Overlay address of the node that performs NAT for the connection. `None` for a UDP flow from
+    /// a floating IP, which is tracked only so that the firewall admits its replies.
     pub gateway: Option<Ipv4Addr>,
 }
 
@@ -86,10 +87,14 @@ pub enum FlowError {
 }
 
 impl NodeNetwork {
-    /// Lists the external connections of a task that is migrating away, whichever node performs NAT for them.
-    /// Inbound connections that are still in the handshake are deleted from conntrack, so that the client's
-    /// retry reaches the task's new node.
-    pub fn flows(&self, task: Ipv4Addr, floating_ip: Option<Ipv4Addr>) -> Result<Vec<Flow>, FlowError> {
+    /// Lists the external connections of a task that is migrating away, whichever node performs NAT
+    /// for them. Inbound connections that are still in the handshake are deleted from conntrack, so
+    /// that the client's retry reaches the task's new node.
+    pub fn flows(
+        &self,
+        task: Ipv4Addr,
+        floating_ip: Option<Ipv4Addr>,
+    ) -> Result<Vec<Flow>, FlowError> {
         let range = self.spec().overlay;
         let own = self.spec().overlay.addr();
         self.with_conntrack(|table| {
@@ -97,11 +102,16 @@ impl NodeNetwork {
             for entry in table.list()? {
                 let AddressPair { from, to } = entry.original;
                 if Some(*from.ip()) == floating_ip && entry.transport == Some(Transport::Udp) {
-                    flows.push(Flow { task: from, outside: to, transport: Transport::Udp, gateway: None });
+                    flows.push(Flow {
+                        task: from,
+                        outside: to,
+                        transport: Transport::Udp,
+                        gateway: None,
+                    });
                 }
                 let flow = entry.flow(own, |address| range.contains(address));
-                let Some(flow) =
-                    flow.filter(|flow| *flow.task.ip() == task && !range.contains(flow.outside.ip()))
+                let Some(flow) = flow
+                    .filter(|flow| *flow.task.ip() == task && !range.contains(flow.outside.ip()))
                 else {
                     continue;
                 };
@@ -115,8 +125,8 @@ impl NodeNetwork {
         })
     }
 
-    /// Counts, per task, the external connections for which this node performs NAT, including tasks that now
-    /// run elsewhere.
+    /// Counts, per task, the external connections for which this node performs NAT, including tasks
+    /// that now run elsewhere.
     pub fn count_nat_flows(&self) -> Result<BTreeMap<Ipv4Addr, u32>, FlowError> {
         let range = self.spec().overlay;
         let mut count = BTreeMap::new();
@@ -128,12 +138,13 @@ impl NodeNetwork {
         Ok(count)
     }
 
-    /// Routes the external connections of a task that migrated here through the nodes where they were opened,
-    /// which still perform NAT for them.
+    /// Routes the external connections of a task that migrated here through the nodes where they
+    /// were opened, which still perform NAT for them.
     pub async fn route_via_gateways(&self, flows: &[Flow]) -> Result<(), FlowError> {
         let own = self.spec().overlay.addr();
         let elsewhere: Vec<&Flow> = flows.iter().filter(|flow| flow.gateway != Some(own)).collect();
-        let gateways: BTreeSet<Ipv4Addr> = elsewhere.iter().filter_map(|flow| flow.gateway).collect();
+        let gateways: BTreeSet<Ipv4Addr> =
+            elsewhere.iter().filter_map(|flow| flow.gateway).collect();
         for gateway in gateways {
             self.ensure_gateway_route(gateway).await?;
         }
@@ -144,7 +155,8 @@ impl NodeNetwork {
         }
     }
 
-    /// Adds the routing rules for the gateways' routes again. systemd-networkd deletes rules that it doesn't know.
+    /// Adds the routing rules for the gateways' routes again. systemd-networkd deletes rules that
+    /// it doesn't know.
     pub(crate) async fn repair_gateway_rules(&self) -> Result<(), LinkError> {
         for route in self.netlink.route_messages().await? {
             for attribute in &route.attributes {
@@ -158,13 +170,15 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Adds a policy route that sends packets marked for `gateway`, the node that performs NAT for their
-    /// connection, to that node. Idempotent.
+    /// Adds a policy route that sends packets marked for `gateway`, the node that performs NAT for
+    /// their connection, to that node. Idempotent.
     async fn ensure_gateway_route(&self, gateway: Ipv4Addr) -> Result<(), LinkError> {
-        let by = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).output_interface(self.links.bridge);
+        let by = RouteMessageBuilder::<Ipv4Addr>::new()
+            .gateway(gateway)
+            .output_interface(self.links.bridge);
         let mark = mark_of(gateway);
-        // Match only packets from tasks: the VXLAN datagram that carries them to the gateway inherits the
-        // mark.
+        // Match only packets from tasks: the VXLAN datagram that carries them to the gateway
+        // inherits the mark.
         let what = vec![RuleAttribute::Iifname(BRIDGE.to_owned()), RuleAttribute::FwMark(mark)];
         self.netlink.add_policy_route(what, mark, by).await
     }
@@ -173,14 +187,15 @@ impl NodeNetwork {
         &self,
         work: impl FnOnce(&mut Conntrack) -> io::Result<T> + Send,
     ) -> Result<T, FlowError> {
-        let opened = self.namespace().run(|| Conntrack::open().and_then(|mut table| work(&mut table)))?;
+        let opened =
+            self.namespace().run(|| Conntrack::open().and_then(|mut table| work(&mut table)))?;
         opened.map_err(FlowError::Conntrack)
     }
 }
 
-/// Deletes the conntrack entries of UDP flows to published ports that don't lead to a ready task. Otherwise a
-/// client that keeps sending would keep its stale entry alive forever. Blocks while the kernel dumps the
-/// table.
+/// Deletes the conntrack entries of UDP flows to published ports that don't lead to a ready task.
+/// Otherwise a client that keeps sending would keep its stale entry alive forever. Blocks while the
+/// kernel dumps the table.
 pub(crate) fn delete_stale_udp_entries(
     own: Ipv4Addr,
     published: &BTreeMap<(Transport, u16), PublishedPort>,
@@ -199,8 +214,8 @@ pub(crate) fn delete_stale_udp_entries(
     Ok(())
 }
 
-/// Returns the conntrack mark for external connections whose NAT is done by the node with the address
-/// `gateway`.
+/// Returns the conntrack mark for external connections whose NAT is done by the node with the
+/// address `gateway`.
 fn mark_of(gateway: Ipv4Addr) -> u32 {
     GATEWAY_MARK | u32::from(gateway) & !GATEWAY_MARK_MASK
 }
@@ -242,14 +257,15 @@ impl Conntrack {
     }
 
     fn list(&mut self) -> io::Result<Vec<ConntrackEntry>> {
-        let request = netfilter::message(NetfilterProtoFamily::IPv4, ConntrackMessage::Get(Vec::new()));
+        let request =
+            netfilter::message(NetfilterProtoFamily::IPv4, ConntrackMessage::Get(Vec::new()));
         let mut entries = Vec::new();
         self.socket.dump(request, |message| entries.extend(ConntrackEntry::read(message)))?;
         Ok(entries)
     }
 
-    /// Adds a conntrack entry for an external connection whose NAT is done by another node, replacing any
-    /// entry with the same addresses and ports.
+    /// Adds a conntrack entry for an external connection whose NAT is done by another node,
+    /// replacing any entry with the same addresses and ports.
     fn insert(&mut self, flow: &Flow) -> io::Result<()> {
         let ends = AddressPair { from: flow.task, to: flow.outside };
         self.delete(ends, flow.transport)?;
@@ -261,7 +277,8 @@ impl Conntrack {
         ];
         match flow.transport {
             Transport::Tcp => {
-                let liberal = |side| ProtoInfoTCP::Other(DefaultNla::new(side, vec![LIBERAL, LIBERAL]));
+                let liberal =
+                    |side| ProtoInfoTCP::Other(DefaultNla::new(side, vec![LIBERAL, LIBERAL]));
                 let info = vec![
                     ProtoInfoTCP::State(ESTABLISHED),
                     liberal(TCP_FLAGS_ORIGINAL),
@@ -272,8 +289,9 @@ impl Conntrack {
             }
             Transport::Udp => attributes.push(ConntrackAttribute::CtaTimeout(UDP_TIMEOUT_S)),
         }
-        attributes
-            .push(ConntrackAttribute::CtaStatus(Status::Assured | Status::SeenReply | Status::Confirmed));
+        attributes.push(ConntrackAttribute::CtaStatus(
+            Status::Assured | Status::SeenReply | Status::Confirmed,
+        ));
         self.request(ConntrackMessage::New(attributes), NLM_F_CREATE)
     }
 
@@ -347,9 +365,11 @@ impl AddressPair {
 }
 
 impl ConntrackEntry {
-    /// Parses a conntrack netlink message. Returns `None` unless it describes a TCP or UDP connection.
+    /// Parses a conntrack netlink message. Returns `None` unless it describes a TCP or UDP
+    /// connection.
     fn read(message: NetfilterMessage) -> Option<ConntrackEntry> {
-        let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
+        let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner
+        else {
             return None;
         };
         let mut entry = ConntrackEntry::default();
@@ -358,7 +378,9 @@ impl ConntrackEntry {
                 ConntrackAttribute::CtaTupleOrig(tuples) => {
                     (entry.original, entry.transport) = AddressPair::read(&tuples)
                 }
-                ConntrackAttribute::CtaTupleReply(tuples) => (entry.reply, _) = AddressPair::read(&tuples),
+                ConntrackAttribute::CtaTupleReply(tuples) => {
+                    (entry.reply, _) = AddressPair::read(&tuples)
+                }
                 ConntrackAttribute::CtaMark(mark) => entry.mark = mark,
                 ConntrackAttribute::CtaProtoInfo(info) => entry.state = state(&info),
                 ConntrackAttribute::CtaStatus(status) => {
@@ -379,16 +401,21 @@ impl ConntrackEntry {
         self.state.is_some_and(|state| state < ESTABLISHED)
     }
 
-    /// Returns the task's address if this is an open external connection for which this node performs NAT.
+    /// Returns the task's address if this is an open external connection for which this node
+    /// performs NAT.
     fn nat_task(&self, is_ours: impl Fn(&Ipv4Addr) -> bool) -> Option<Ipv4Addr> {
-        let task = if is_ours(self.original.from.ip()) { self.original.from } else { self.reply.from };
-        let outside = if is_ours(self.original.from.ip()) { self.original.to } else { self.original.from };
-        let passes = !self.is_closed() && self.is_translated && self.mark & GATEWAY_MARK_MASK != GATEWAY_MARK;
+        let task =
+            if is_ours(self.original.from.ip()) { self.original.from } else { self.reply.from };
+        let outside =
+            if is_ours(self.original.from.ip()) { self.original.to } else { self.original.from };
+        let passes = !self.is_closed()
+            && self.is_translated
+            && self.mark & GATEWAY_MARK_MASK != GATEWAY_MARK;
         (passes && is_ours(task.ip()) && !is_ours(outside.ip())).then_some(*task.ip())
     }
 
-    /// Converts a conntrack entry to the connection as its task sees it, if it is open and a node performs
-    /// NAT for it.
+    /// Converts a conntrack entry to the connection as its task sees it, if it is open and a node
+    /// performs NAT for it.
     fn flow(&self, own: Ipv4Addr, is_task: impl Fn(&Ipv4Addr) -> bool) -> Option<Flow> {
         let transport = self.transport?;
         let has_remote_gateway = self.mark & GATEWAY_MARK_MASK == GATEWAY_MARK;

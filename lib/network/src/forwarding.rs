@@ -1,9 +1,10 @@
 //! Forwarding (FDB) and neighbor entries for addresses on *other* nodes.
 //!
-//! Entries are added on demand ([`crate::miss`]). Three tables are involved: the neighbor table lets the
-//! bridge answer ARP requests, the bridge's FDB selects the VXLAN tunnel's port, and the tunnel's FDB selects
-//! the node. Entries of local tasks belong to [`crate::ingress_block`]: while a MAC points at a local task,
-//! this module never redirects it, however stale the caller's state is.
+//! Entries are added on demand ([`crate::miss`]). Three tables are involved: the neighbor table
+//! lets the bridge answer ARP requests, the bridge's FDB selects the VXLAN tunnel's port, and the
+//! tunnel's FDB selects the node. Entries of local tasks belong to [`crate::ingress_block`]: while
+//! a MAC points at a local task, this module never redirects it, however stale the caller's state
+//! is.
 //!
 //! ```text
 //!   a task migrates from node 1 to node 2:   node 1: buffer -> tunnel, tunnel: -> node 2
@@ -29,12 +30,13 @@ use crate::netlink::{LinkError, ignore_errno};
 use crate::node::NodeNetwork;
 use crate::vxlan::TUNNEL;
 
-/// State of an FDB entry that never expires and is forwarded rather than delivered to the bridge itself:
-/// `NUD_NOARP | NUD_REACHABLE`. The VXLAN device requires one flag, and the bridge reads the other.
+/// State of an FDB entry that never expires and is forwarded rather than delivered to the bridge
+/// itself: `NUD_NOARP | NUD_REACHABLE`. The VXLAN device requires one flag, and the bridge reads
+/// the other.
 const STATIC: NeighbourState = NeighbourState::Other(0x42);
 
-/// The unit in which the kernel reports the age of an FDB entry (`USER_HZ`, the same on all supported
-/// architectures).
+/// The unit in which the kernel reports the age of an FDB entry (`USER_HZ`, the same on all
+/// supported architectures).
 const TICKS_PER_SECOND: u32 = 100;
 
 /// The kind of port to which the bridge forwards a MAC address.
@@ -67,8 +69,8 @@ pub struct ForwardingTables {
 }
 
 impl NodeNetwork {
-    /// Forwards traffic for the task IP `address` to `node`, replacing any previous node. Idempotent, and
-    /// restores missing FDB and neighbor entries.
+    /// Forwards traffic for the task IP `address` to `node`, replacing any previous node.
+    /// Idempotent, and restores missing FDB and neighbor entries.
     pub async fn set_endpoint(&self, address: Ipv4Addr, node: Ipv4Addr) -> Result<(), LinkError> {
         let mut endpoints = self.remote_endpoints.lock().await;
         // Add the tunnel's entry first, so that no frame enters the tunnel without a destination.
@@ -77,11 +79,17 @@ impl NodeNetwork {
         pointed.map_err(LinkError::of("add a forwarding entry on", TUNNEL))?;
         endpoints.insert(address, node);
         let neighbours = self.netlink.handle().neighbours();
-        let neighbour =
-            neighbours.add(self.links.bridge, address.into()).link_layer_address(&Mac::of(address).0);
-        neighbour.replace().execute().await.map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
+        let neighbour = neighbours
+            .add(self.links.bridge, address.into())
+            .link_layer_address(&Mac::of(address).0);
+        neighbour
+            .replace()
+            .execute()
+            .await
+            .map_err(LinkError::of("add a neighbor entry on", BRIDGE))?;
         // Keep an existing bridge entry: it belongs to a local instance or to its packet buffer.
-        let bridge_entry = self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Controller);
+        let bridge_entry =
+            self.entry(self.links.tunnel, Mac::of(address)).flags(NeighbourFlags::Controller);
         let added = ignore_errno(libc::EEXIST, bridge_entry.execute().await);
         added.map_err(LinkError::of("add a bridge forwarding entry for", TUNNEL))
     }
@@ -97,7 +105,8 @@ impl NodeNetwork {
         Ok(())
     }
 
-    /// Returns all known addresses of tasks on other nodes, each with the underlay address of its node.
+    /// Returns all known addresses of tasks on other nodes, each with the underlay address of its
+    /// node.
     pub async fn endpoints(&self) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
         self.remote_endpoints.lock().await.clone()
     }
@@ -107,26 +116,33 @@ impl NodeNetwork {
         self.remote_endpoints.lock().await.get(&address).copied()
     }
 
-    /// Stops buffering the Ethernet frames addressed to a task, and forwards them to the task's node if that
-    /// is known.
+    /// Stops buffering the Ethernet frames addressed to a task, and forwards them to the task's
+    /// node if that is known.
     pub(crate) async fn resume_forwarding(&self, address: Ipv4Addr) -> Result<(), LinkError> {
         let endpoints = self.remote_endpoints.lock().await;
         if endpoints.contains_key(&address) {
             return self.steer(Mac::of(address), self.links.tunnel, TUNNEL).await;
         }
         // Without an entry, the next frame to the address triggers an endpoint lookup.
-        self.delete(entry_message(self.links.buffer_port, Mac::of(address), NeighbourFlags::Controller)).await
+        self.delete(entry_message(
+            self.links.buffer_port,
+            Mac::of(address),
+            NeighbourFlags::Controller,
+        ))
+        .await
     }
 
-    /// Takes over the FDB entries for remote tasks that a previous agent process left in the kernel, and
-    /// deletes its FDB entries for packet buffering.
+    /// Takes over the FDB entries for remote tasks that a previous agent process left in the
+    /// kernel, and deletes its FDB entries for packet buffering.
     pub(crate) async fn adopt_forwarding(&self) -> Result<(), LinkError> {
         let ForwardingTables { remote, ports } = self.forwarding_tables().await?;
         let mut endpoints = self.remote_endpoints.lock().await;
         endpoints.extend(remote.into_iter().map(|(address, remote)| (address, remote.node)));
-        for (mac, _) in ports.into_iter().filter(|(_, bridge_entry)| *bridge_entry == ForwardingPort::Buffer)
+        for (mac, _) in
+            ports.into_iter().filter(|(_, bridge_entry)| *bridge_entry == ForwardingPort::Buffer)
         {
-            self.delete(entry_message(self.links.buffer_port, mac, NeighbourFlags::Controller)).await?;
+            self.delete(entry_message(self.links.buffer_port, mac, NeighbourFlags::Controller))
+                .await?;
         }
         Ok(())
     }
@@ -135,7 +151,9 @@ impl NodeNetwork {
     pub async fn forwarding_tables(&self) -> Result<ForwardingTables, LinkError> {
         let entries = self
             .netlink
-            .dump(|handle| handle.neighbours().get().set_address_family(AddressFamily::Bridge).execute())
+            .dump(|handle| {
+                handle.neighbours().get().set_address_family(AddressFamily::Bridge).execute()
+            })
             .await;
         let mut tables = ForwardingTables::default();
         for entry in entries.map_err(LinkError::of("list the forwarding entries of", TUNNEL))? {
@@ -179,7 +197,8 @@ impl NodeNetwork {
     /// Deletes an FDB or neighbor entry. Succeeds if it doesn't exist.
     async fn delete(&self, entry: NeighbourMessage) -> Result<(), LinkError> {
         let deleted = self.netlink.handle().neighbours().del(entry).execute().await;
-        ignore_errno(libc::ENOENT, deleted).map_err(LinkError::of("delete a forwarding entry of", TUNNEL))
+        ignore_errno(libc::ENOENT, deleted)
+            .map_err(LinkError::of("delete a forwarding entry of", TUNNEL))
     }
 }
 
@@ -208,8 +227,8 @@ fn link_address(entry: &NeighbourMessage) -> Option<Mac> {
     })
 }
 
-/// Returns the destination node of a VXLAN FDB entry. These netlink messages have the family `AF_BRIDGE`, so
-/// the address may arrive as raw bytes.
+/// Returns the destination node of a VXLAN FDB entry. These netlink messages have the family
+/// `AF_BRIDGE`, so the address may arrive as raw bytes.
 fn node_address(entry: &NeighbourMessage) -> Option<Ipv4Addr> {
     entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(node)) => Some(*node),
@@ -229,8 +248,8 @@ fn idle(entry: &NeighbourMessage) -> Duration {
     Duration::from_secs((ticks.unwrap_or_default() / TICKS_PER_SECOND).into())
 }
 
-/// Whether an entry is a static one in the FDB of `bridge`. The bridge's own addresses are permanent entries
-/// and don't count.
+/// Whether an entry is a static one in the FDB of `bridge`. The bridge's own addresses are
+/// permanent entries and don't count.
 fn is_static_entry_of(entry: &NeighbourMessage, bridge: u32) -> bool {
     let ours = entry.attributes.contains(&NeighbourAttribute::Controller(bridge));
     ours && entry.header.state == NeighbourState::Noarp

@@ -11,14 +11,15 @@
 //!     dray-ask (port of dray0): receives frames for addresses without a forwarding entry
 //! ```
 //!
-//! MAC learning is disabled. Forwarding entries are programmed from the cluster state, so that no stale entry
-//! can outlive a migration: [`forwarding`] owns the entries of remote tasks, [`ingress_block`] those of local ones,
-//! and [`packet_buffer`] those of frozen ones. Remote entries are added on demand: a frame to an unknown address goes
-//! to [`miss`] and waits until the endpoint has been looked up. Nothing is flooded to other nodes.
+//! MAC learning is disabled. Forwarding entries are programmed from the cluster state, so that no
+//! stale entry can outlive a migration: [`forwarding`] owns the entries of remote tasks,
+//! [`ingress_block`] those of local ones, and [`packet_buffer`] those of frozen ones. Remote
+//! entries are added on demand: a frame to an unknown address goes to [`miss`] and waits until the
+//! endpoint has been looked up. Nothing is flooded to other nodes.
 //!
-//! This crate knows nothing about workloads, schedulers or migrations; callers pass in names, addresses and
-//! peers. Each module plans in a pure function and applies the plan in a short loop. Every action is
-//! idempotent.
+//! This crate knows nothing about workloads, schedulers or migrations; callers pass in names,
+//! addresses and peers. Each module plans in a pure function and applies the plan in a short loop.
+//! Every action is idempotent.
 
 pub mod address;
 pub mod arp;

@@ -2,22 +2,21 @@
 //! forwarding entry.
 //!
 //! A task resolves a peer's MAC with ARP first. The kernel replies for addresses it knows
-//! ([`crate::forwarding`]). Other ARP requests arrive here, as do packets whose forwarding entry was removed.
-//! The listener looks up the destination's node and adds the entry. The ARP request is then answered, or the
-//! packet forwarded, so the sender doesn't have to retransmit: ARP would retry only after a second.
+//! ([`crate::forwarding`]). Other ARP requests arrive here, as do packets whose forwarding entry
+//! was removed. The listener looks up the destination's node and adds the entry. The ARP request is
+//! then answered, or the packet forwarded, so the sender doesn't have to retransmit: ARP would
+//! retry only after a second.
 //!
 //! ```text
 //!   instance --ARP request or packet--> dray0 --no entry--> dray-ask | dray-asked --> listener --> lookup --> add entry, reply
 //! ```
 //!
-//! Frames from the tunnel never arrive here. Otherwise two nodes with stale tables could bounce a packet
-//! between them forever.
+//! Frames from the tunnel never arrive here. Otherwise two nodes with stale tables could bounce a
+//! packet between them forever.
 //!
-//! A VXLAN device can also report misses (`proxy l2miss l3miss`), but it drops the packet, and all ARP
-//! messages between nodes.
+//! A VXLAN device can also report misses (`proxy l2miss l3miss`), but it drops the packet, and all
+//! ARP messages between nodes.
 
-use crate::flows::Transport;
-use crate::node::{MISS_PEER, NodeNetwork};
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::{fs, io};
@@ -26,11 +25,13 @@ use tokio::io::unix::AsyncFd;
 
 use crate::address::Mac;
 use crate::arp::ArpRequest;
+use crate::flows::Transport;
 use crate::netns::NetNsError;
+use crate::node::{MISS_PEER, NodeNetwork};
 use crate::sys::{OFFLOAD_HEADER_BYTES, PacketSocket};
 
-/// Size of the socket buffer for unprocessed Ethernet frames to addresses whose node is unknown. Frames that
-/// don't fit are dropped, and their senders retransmit.
+/// Size of the socket buffer for unprocessed Ethernet frames to addresses whose node is unknown.
+/// Frames that don't fit are dropped, and their senders retransmit.
 const MISS_BUFFER_BYTES: i32 = 1 << 20;
 
 /// Receives Ethernet frames sent to task addresses whose node is unknown.
@@ -53,8 +54,8 @@ pub enum MissError {
     /// The packet socket could not be opened or read.
     #[error("failed to receive packets for unknown addresses on {MISS_PEER}")]
     Receive(#[from] io::Error),
-    /// An ARP message, or a packet that was waiting for its destination's node to be looked up, could not be
-    /// sent.
+    /// An ARP message, or a packet that was waiting for its destination's node to be looked up,
+    /// could not be sent.
     #[error("failed to send an ARP message or pending packet for {address}")]
     Send {
         address: Ipv4Addr,
@@ -73,8 +74,8 @@ pub enum MissError {
 }
 
 impl EndpointMiss {
-    /// Parses a captured Ethernet frame. Returns `None` unless it is an ARP request or is addressed to a MAC
-    /// with Dray's prefix.
+    /// Parses a captured Ethernet frame. Returns `None` unless it is an ARP request or is addressed
+    /// to a MAC with Dray's prefix.
     fn parse(mut frame: Vec<u8>) -> Option<EndpointMiss> {
         let to = frame.get(OFFLOAD_HEADER_BYTES..)?.first_chunk().copied().map(Mac)?;
         let address = ArpRequest::parse(&frame).map(|request| request.address).or(to.ip())?;
@@ -88,8 +89,8 @@ impl EndpointMiss {
         self.address
     }
 
-    /// The sender's IP address, derived from the Ethernet frame's source MAC, or `None` if that MAC lacks
-    /// Dray's prefix.
+    /// The sender's IP address, derived from the Ethernet frame's source MAC, or `None` if that MAC
+    /// lacks Dray's prefix.
     pub fn sender(&self) -> Option<Ipv4Addr> {
         self.frame.get(OFFLOAD_HEADER_BYTES + 6..)?.first_chunk().copied().map(Mac)?.ip()
     }
@@ -101,7 +102,8 @@ impl EndpointMiss {
 }
 
 impl MissListener {
-    /// Waits for the next Ethernet frame sent to an address that has no forwarding entry. Cancel safe.
+    /// Waits for the next Ethernet frame sent to an address that has no forwarding entry. Cancel
+    /// safe.
     pub async fn next(&self) -> Result<EndpointMiss, MissError> {
         loop {
             let mut ready = self.socket.readable().await?;
@@ -118,8 +120,8 @@ impl MissListener {
 }
 
 impl NodeNetwork {
-    /// Starts listening for Ethernet frames sent to addresses that have no forwarding entry. Requires a tokio
-    /// runtime.
+    /// Starts listening for Ethernet frames sent to addresses that have no forwarding entry.
+    /// Requires a tokio runtime.
     pub fn listen_for_misses(&self) -> Result<MissListener, MissError> {
         let socket = self
             .namespace()
@@ -127,8 +129,8 @@ impl NodeNetwork {
         Ok(MissListener { socket: socket.into_async()? })
     }
 
-    /// Handles a captured frame once the forwarding entry for its destination exists: replies to the ARP
-    /// request, or sends the packet through the VXLAN tunnel.
+    /// Handles a captured frame once the forwarding entry for its destination exists: replies to
+    /// the ARP request, or sends the packet through the VXLAN tunnel.
     pub fn resolve_miss(&self, miss: &EndpointMiss) -> Result<(), MissError> {
         let sent = match ArpRequest::parse(&miss.frame) {
             Some(request) => self.sender.send(self.links.bridge, &self.arp_reply(&request)),
@@ -137,14 +139,15 @@ impl NodeNetwork {
         sent.map_err(|cause| MissError::Send { address: miss.address, cause })
     }
 
-    /// Triggers lookups of the nodes that host a process's TCP peers. A task that migrated here sends to its
-    /// peers as soon as it runs, and its packets should not wait for the lookup.
+    /// Triggers lookups of the nodes that host a process's TCP peers. A task that migrated here
+    /// sends to its peers as soon as it runs, and its packets should not wait for the lookup.
     pub fn prefetch_peers(&self, pid: i32) -> Result<(), MissError> {
-        let peers =
-            connected_peers(pid, Transport::Tcp).map_err(|cause| MissError::Connections { pid, cause })?;
+        let peers = connected_peers(pid, Transport::Tcp)
+            .map_err(|cause| MissError::Connections { pid, cause })?;
         for address in peers.into_iter().filter(|address| self.spec().overlay.contains(address)) {
-            let sent =
-                self.sender.send(self.links.bridge, &ArpRequest::build(self.spec().overlay.addr(), address));
+            let sent = self
+                .sender
+                .send(self.links.bridge, &ArpRequest::build(self.spec().overlay.addr(), address));
             sent.map_err(|cause| MissError::Send { address, cause })?;
         }
         Ok(())
@@ -160,7 +163,8 @@ pub fn connected_peers(pid: i32, transport: Transport) -> io::Result<BTreeSet<Ip
 
     let mut found = BTreeSet::new();
     for family in ["", "6"] {
-        // Listing walks the whole machine's hash table, while counting is free. IPv6 may be disabled.
+        // Listing walks the whole machine's hash table, while counting is free. IPv6 may be
+        // disabled.
         let table = format!("{}{family}", transport.name());
         let unused = format!("{}: inuse 0", table.to_uppercase());
         if read(&format!("sockstat{family}")).is_ok_and(|counts| !counts.contains(&unused)) {
@@ -170,12 +174,15 @@ pub fn connected_peers(pid: i32, transport: Transport) -> io::Result<BTreeSet<Ip
     Ok(found)
 }
 
-/// Extracts the remote addresses from the contents of `/proc/PID/net/tcp` and `tcp6` (proc_pid_net(5)). An
-/// IPv4-mapped address is the last of the four 32-bit words, and each word is printed in host byte order.
+/// Extracts the remote addresses from the contents of `/proc/PID/net/tcp` and `tcp6`
+/// (proc_pid_net(5)). An IPv4-mapped address is the last of the four 32-bit words, and each word is
+/// printed in host byte order.
 fn peers(lists: &str) -> BTreeSet<Ipv4Addr> {
-    let remotes = lists.lines().filter_map(|line| line.split_whitespace().nth(2)?.split(':').next());
-    let numbers = remotes
-        .filter_map(|remote| u32::from_str_radix(remote.get(remote.len().checked_sub(8)?..)?, 16).ok());
+    let remotes =
+        lists.lines().filter_map(|line| line.split_whitespace().nth(2)?.split(':').next());
+    let numbers = remotes.filter_map(|remote| {
+        u32::from_str_radix(remote.get(remote.len().checked_sub(8)?..)?, 16).ok()
+    });
     let addresses = numbers.map(|number| Ipv4Addr::from(number.to_ne_bytes()));
     addresses.filter(|address| !address.is_unspecified()).collect()
 }

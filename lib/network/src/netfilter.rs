@@ -46,8 +46,8 @@ impl NetfilterSocket {
         }
     }
 
-    /// Sends requests, each with its flags, in one datagram. Waits for those with `NLM_F_ACK`, or for the
-    /// first error.
+    /// Sends requests, each with its flags, in one datagram. Waits for those with `NLM_F_ACK`, or
+    /// for the first error.
     pub(crate) fn request(&mut self, requests: Vec<(NetfilterMessage, u16)>) -> io::Result<()> {
         let mut unanswered = requests.iter().filter(|(_, flags)| flags & NLM_F_ACK != 0).count();
         let bytes: Vec<u8> =
@@ -57,7 +57,9 @@ impl NetfilterSocket {
         while unanswered > 0 {
             for message in self.receive()? {
                 match message.payload {
-                    NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
+                    NetlinkPayload::Error(error) if error.code.is_some() => {
+                        return Err(error.to_io());
+                    }
                     NetlinkPayload::Error(_acknowledgment) => unanswered -= 1,
                     _ => {}
                 }
@@ -73,9 +75,12 @@ impl NetfilterSocket {
         let mut rest = &self.buffer[..];
         let mut messages = Vec::new();
         while !rest.is_empty() {
-            let message = NetlinkMessage::<NetfilterMessage>::deserialize(rest).map_err(io::Error::other)?;
+            let message =
+                NetlinkMessage::<NetfilterMessage>::deserialize(rest).map_err(io::Error::other)?;
             // Netlink messages are aligned to four bytes.
-            let taken = usize::try_from(message.header.length).map_err(io::Error::other)?.next_multiple_of(4);
+            let taken = usize::try_from(message.header.length)
+                .map_err(io::Error::other)?
+                .next_multiple_of(4);
             rest = rest.get(taken.max(4)..).unwrap_or_default();
             messages.push(message);
         }

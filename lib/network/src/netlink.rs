@@ -1,8 +1,8 @@
-//! Route netlink (rtnetlink): one connection per network namespace, and the requests that several modules
-//! share.
+//! Route netlink (rtnetlink): one connection per network namespace, and the requests that several
+//! modules share.
 //!
-//! This module decodes network interfaces (links) into plain values for the functions that plan changes, and
-//! names the interface and operation in every error. It makes no decisions.
+//! This module decodes network interfaces (links) into plain values for the functions that plan
+//! changes, and names the interface and operation in every error. It makes no decisions.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -93,7 +93,8 @@ pub struct VxlanSettings {
 }
 
 impl Netlink {
-    /// Opens a netlink connection in the calling thread's network namespace. Requires a tokio runtime.
+    /// Opens a netlink connection in the calling thread's network namespace. Requires a tokio
+    /// runtime.
     pub fn open() -> Result<Self, LinkError> {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(LinkError::Connect)?;
         tokio::spawn(connection);
@@ -180,24 +181,29 @@ impl Netlink {
 
     /// Adds an IP address to a network interface. Succeeds if the interface already has it.
     pub async fn add_address(&self, link: &Link, address: Ipv4Net) -> Result<(), LinkError> {
-        let request = self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
+        let request =
+            self.handle.address().add(link.index, address.addr().into(), address.prefix_len());
         let added = ignore_errno(libc::EEXIST, request.execute().await);
         added.map_err(LinkError::of("add an address to", &link.name))
     }
 
-    /// Adds a default route via `gateway`, with a preferred source address. Succeeds if a default route already exists.
+    /// Adds a default route via `gateway`, with a preferred source address. Succeeds if a default
+    /// route already exists.
     pub async fn add_default_route(
         &self,
         gateway: Ipv4Addr,
         source: Option<Ipv4Addr>,
     ) -> Result<(), LinkError> {
         let mut route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();
-        route.attributes.extend(source.map(|source| RouteAttribute::PrefSource(RouteAddress::Inet(source))));
+        route
+            .attributes
+            .extend(source.map(|source| RouteAttribute::PrefSource(RouteAddress::Inet(source))));
         let added = ignore_errno(libc::EEXIST, self.handle.route().add(route).execute().await);
         added.map_err(LinkError::of("add a default route via", &gateway.to_string()))
     }
 
-    /// Lists the routes of the main routing table as pairs of destination and output interface index.
+    /// Lists the routes of the main routing table as pairs of destination and output interface
+    /// index.
     pub(crate) async fn routes(&self) -> Result<Vec<(Ipv4Net, u32)>, LinkError> {
         let routes = self.route_messages().await?;
         let main = routes.iter().filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
@@ -210,14 +216,16 @@ impl Netlink {
         routes.map_err(LinkError::of("list", "IPv4 routes"))
     }
 
-    /// Adds a route to `table`, and a routing rule that sends matching packets to that table. Idempotent.
+    /// Adds a route to `table`, and a routing rule that sends matching packets to that table.
+    /// Idempotent.
     pub(crate) async fn add_policy_route(
         &self,
         selector: Vec<RuleAttribute>,
         table: u32,
         route: RouteMessageBuilder<Ipv4Addr>,
     ) -> Result<(), LinkError> {
-        let added = self.handle.route().add(route.table_id(table).build()).replace().execute().await;
+        let added =
+            self.handle.route().add(route.table_id(table).build()).replace().execute().await;
         added.map_err(LinkError::of("add a route to table", &table.to_string()))?;
 
         // The kernel would add a second rule with the next free priority.
@@ -241,15 +249,19 @@ impl Netlink {
         for message in self.address_messages(link).await? {
             if decode_address(&message) == Some(address) {
                 let request = self.handle.address().del(message);
-                request.execute().await.map_err(LinkError::of("remove an address from", &link.name))?;
+                request
+                    .execute()
+                    .await
+                    .map_err(LinkError::of("remove an address from", &link.name))?;
             }
         }
         Ok(())
     }
 
     async fn address_messages(&self, link: &Link) -> Result<Vec<AddressMessage>, LinkError> {
-        let addresses =
-            self.dump(|handle| handle.address().get().set_link_index_filter(link.index).execute()).await;
+        let addresses = self
+            .dump(|handle| handle.address().get().set_link_index_filter(link.index).execute())
+            .await;
         addresses.map_err(LinkError::of("list addresses of", &link.name))
     }
 }
@@ -319,8 +331,8 @@ fn decode_tunnel(info: LinkInfo) -> Option<VxlanSettings> {
     Some(tunnel)
 }
 
-/// Returns a route's destination and output interface, or `None` for default routes and routes without an
-/// output interface.
+/// Returns a route's destination and output interface, or `None` for default routes and routes
+/// without an output interface.
 fn decode_route(message: &RouteMessage) -> Option<(Ipv4Net, u32)> {
     let mut to = None;
     let mut link = None;

@@ -1,8 +1,9 @@
 //! Opens and creates network namespaces, and runs code in them.
 //!
-//! setns(2) affects only the calling *thread*, so namespaces are entered on short-lived threads, and threads
-//! of the async runtime never leave theirs. A socket stays in the namespace where it was created, so a
-//! netlink connection opened on such a thread can be used from any thread afterwards.
+//! setns(2) affects only the calling *thread*, so namespaces are entered on short-lived threads,
+//! and threads of the async runtime never leave theirs. A socket stays in the namespace where it
+//! was created, so a netlink connection opened on such a thread can be used from any thread
+//! afterwards.
 
 use std::fs::File;
 use std::io;
@@ -47,7 +48,8 @@ impl NetNs {
 
     /// Opens a network namespace file, such as a bind mount under `/run/netns`.
     pub fn open(path: &Path) -> Result<Self, NetNsError> {
-        let file = File::open(path).map_err(|cause| NetNsError::Open { path: path.to_owned(), cause })?;
+        let file =
+            File::open(path).map_err(|cause| NetNsError::Open { path: path.to_owned(), cause })?;
         Ok(Self { fd: file.into() })
     }
 
@@ -67,8 +69,8 @@ impl NetNs {
 
     /// Runs `work` inside the network namespace, on a new thread unless the caller is in it.
     ///
-    /// Needs `CAP_SYS_ADMIN` in the user namespace that owns the network namespace; root of the parent user
-    /// namespace has it.
+    /// Needs `CAP_SYS_ADMIN` in the user namespace that owns the network namespace; root of the
+    /// parent user namespace has it.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T, NetNsError> {
         if self.is_current() {
             return Ok(work());
@@ -101,8 +103,11 @@ impl From<OwnedFd> for NetNs {
     }
 }
 
-/// Runs `work` on a new thread. The thread exits afterwards, so `work` is free to change its namespaces.
-fn on_thread<T: Send>(work: impl FnOnce() -> Result<T, NetNsError> + Send) -> Result<T, NetNsError> {
+/// Runs `work` on a new thread. The thread exits afterwards, so `work` is free to change its
+/// namespaces.
+fn on_thread<T: Send>(
+    work: impl FnOnce() -> Result<T, NetNsError> + Send,
+) -> Result<T, NetNsError> {
     thread::scope(|scope| {
         let worker = thread::Builder::new()
             .name("netns".to_owned())

@@ -1,28 +1,27 @@
 //! Sets up a node's network when the agent starts. The other modules operate on the resulting
 //! [`NodeNetwork`].
 
-use crate::bridge::{self, BRIDGE, BridgeSpec, PortRole, VOID_BRIDGE};
-use crate::vxlan::{self, TunnelSpec};
-use rtnetlink::packet_route::IpProtocol;
-use rtnetlink::packet_route::rule::{RuleAttribute, RulePortRange};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::{fs, io};
 
+use ipnet::Ipv4Net;
+use rtnetlink::packet_route::IpProtocol;
+use rtnetlink::packet_route::rule::{RuleAttribute, RulePortRange};
+use rtnetlink::{LinkVeth, RouteMessageBuilder};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use ipnet::Ipv4Net;
-use rtnetlink::{LinkVeth, RouteMessageBuilder};
-
 use crate::address::Mac;
+use crate::bridge::{self, BRIDGE, BridgeSpec, PortRole, VOID_BRIDGE};
 use crate::netlink::{Link, LinkError, Netlink};
 use crate::netns::NetNs;
 use crate::sys::PacketSocket;
+use crate::vxlan::{self, TunnelSpec};
 
-/// Number of 8-byte buckets in each new network namespace's TCP connection hash table. It doesn't limit the
-/// number of connections.
+/// Number of 8-byte buckets in each new network namespace's TCP connection hash table. It doesn't
+/// limit the number of connections.
 const TCP_EHASH_ENTRIES: &str = "16384";
 
 /// Minimum container MTU in bytes: the packet size that every IPv4 host must accept (RFC 791).
@@ -36,12 +35,13 @@ const UNDERLAY_MTU_MIN: u32 = MTU_MIN + vxlan::OVERHEAD_BYTES + WIREGUARD_OVERHE
 pub struct NodeSpec {
     /// The node's own address on the overlay, with the whole cluster's prefix.
     pub overlay: Ipv4Net,
-    /// Address of the DNS resolver for containers. Every node serves its own containers on this address.
+    /// Address of the DNS resolver for containers. Every node serves its own containers on this
+    /// address.
     pub resolver: Ipv4Addr,
     /// The service IP range ([`crate::service`]).
     pub services: Ipv4Net,
-    /// The node's address on the network between the nodes. It must be assigned to one of the node's
-    /// interfaces.
+    /// The node's address on the network between the nodes. It must be assigned to one of the
+    /// node's interfaces.
     pub underlay: Ipv4Addr,
     /// VXLAN network identifier of the cluster.
     pub vni: u32,
@@ -64,13 +64,13 @@ pub struct NodeNetwork {
     pub(crate) links: NodeLinks,
     /// Whether the machine was a router when the firewall was last loaded.
     pub(crate) was_router: AtomicBool,
-    /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes longer than
-    /// a send.
+    /// Packet socket for sending Ethernet frames. Kept open because opening and closing one takes
+    /// longer than a send.
     pub(crate) sender: PacketSocket,
     /// Ends the forwarding of packets to a task that has just migrated away, if it migrates back.
     pub(crate) relays: Mutex<BTreeMap<Ipv4Addr, CancellationToken>>,
-    /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while the
-    /// kernel's FDB and neighbor tables are updated.
+    /// In-memory copy of the VXLAN tunnel's FDB: the node of each remote task address. Locked while
+    /// the kernel's FDB and neighbor tables are updated.
     pub(crate) remote_endpoints: Mutex<BTreeMap<Ipv4Addr, Ipv4Addr>>,
     /// Signaled when a veth pair is created or unblocked.
     pub(crate) veth_changes: watch::Sender<()>,
@@ -97,13 +97,14 @@ pub enum NodeNetworkError {
     NoUnderlay(Ipv4Addr),
     /// The underlay MTU is too small to carry encapsulated container packets.
     #[error(
-        "MTU {mtu} of {link} is too small for the overlay network: set it to at least {UNDERLAY_MTU_MIN}"
+        "MTU {mtu} of {link} is too small for the overlay network: set it to at least \
+         {UNDERLAY_MTU_MIN}"
     )]
     SmallUnderlay { link: String, mtu: u32 },
     /// An existing route on this machine overlaps with an address range of the cluster.
     #[error(
-        "route {route} on {link} conflicts with the cluster range {range}: remove that network, or create the cluster with \
-        a different `cluster_cidr`"
+        "route {route} on {link} conflicts with the cluster range {range}: remove that network, \
+         or create the cluster with a different `cluster_cidr`"
     )]
     RangeConflict {
         range: Ipv4Net,
@@ -121,9 +122,9 @@ pub enum NodeNetworkError {
 }
 
 impl NodeNetwork {
-    /// Sets up the node's bridges, VXLAN tunnel and packet capture ports in the calling thread's network
-    /// namespace. Interfaces that are already correct are left untouched, so containers don't notice an agent
-    /// restart.
+    /// Sets up the node's bridges, VXLAN tunnel and packet capture ports in the calling thread's
+    /// network namespace. Interfaces that are already correct are left untouched, so containers
+    /// don't notice an agent restart.
     pub async fn ensure(spec: NodeSpec) -> Result<Self, NodeNetworkError> {
         let namespace = NetNs::current().map_err(LinkError::from)?;
         Self::ensure_in(namespace, spec).await
@@ -137,7 +138,8 @@ impl NodeNetwork {
         }
         let largest_mtu = max_overlay_mtu(&netlink, spec.underlay, spec.is_encrypted).await?;
         let links = ensure_links(&netlink, &spec, largest_mtu).await?;
-        let is_other_bridge = |link: &Link| link.is_bridge && link.name != BRIDGE && link.name != VOID_BRIDGE;
+        let is_other_bridge =
+            |link: &Link| link.is_bridge && link.name != BRIDGE && link.name != VOID_BRIDGE;
         let has_others = netlink.list().await?.iter().any(is_other_bridge);
         namespace.run(|| apply_node_sysctls(has_others)).map_err(LinkError::from)?;
         let sender = namespace.run(PacketSocket::sender).map_err(LinkError::from)?;
@@ -161,8 +163,8 @@ impl NodeNetwork {
         Ok(network)
     }
 
-    /// Undoes what other programs have done to Dray's interfaces and routing rules. Returns `false` if an interface
-    /// had been deleted: the sockets and entries of this value are then useless.
+    /// Undoes what other programs have done to Dray's interfaces and routing rules. Returns `false`
+    /// if an interface had been deleted: the sockets and entries of this value are then useless.
     pub async fn repair(&self) -> Result<bool, LinkError> {
         if self.spec.is_encrypted {
             ensure_wireguard_route(&self.netlink, self.spec.port).await?;
@@ -186,14 +188,15 @@ impl NodeNetwork {
     }
 }
 
-/// Sets the sysctls of the node's network namespace. None is essential, so those that the kernel lacks are
-/// skipped.
+/// Sets the sysctls of the node's network namespace. None is essential, so those that the kernel
+/// lacks are skipped.
 fn apply_node_sysctls(has_other_bridges: bool) {
     enable_per_netns_tcp_hash();
-    // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements from them.
+    // Containers use only IPv4. Disabling IPv6 also makes the node ignore router advertisements
+    // from them.
     set_sysctl(&format!("net/ipv6/conf/{BRIDGE}/disable_ipv6"), "1");
-    // Passing bridged frames through the IP rules costs time and isn't needed, but other bridges may rely on
-    // it.
+    // Passing bridged frames through the IP rules costs time and isn't needed, but other bridges
+    // may rely on it.
     if !has_other_bridges {
         for rules in ["iptables", "ip6tables", "arptables"] {
             set_sysctl(&format!("net/bridge/bridge-nf-call-{rules}"), "0");
@@ -206,10 +209,10 @@ pub(crate) fn set_sysctl(name: &str, value: &str) {
     let _ = fs::write(format!("/proc/sys/{name}"), value);
 }
 
-/// Gives each new network namespace its own TCP connection hash table, unless the sysctl is already set
-/// (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The global table grows with the
-/// machine's memory, and listing one namespace's connections scans all of it. With 24 GiB that takes 2 to 3
-/// ms, and a migration does it four times while the task is frozen.
+/// Gives each new network namespace its own TCP connection hash table, unless the sysctl is already
+/// set (`tcp_child_ehash_entries` in the kernel's ip-sysctl.rst, Linux 6.1). The global table grows
+/// with the machine's memory, and listing one namespace's connections scans all of it. With 24 GiB
+/// that takes 2 to 3 ms, and a migration does it four times while the task is frozen.
 fn enable_per_netns_tcp_hash() {
     let setting = "/proc/sys/net/ipv4/tcp_child_ehash_entries";
     if fs::read_to_string(setting).is_ok_and(|entries| entries.trim() == "0") {
@@ -218,14 +221,18 @@ fn enable_per_netns_tcp_hash() {
     }
 }
 
-/// Fails if an existing route lies within one of the cluster's IP ranges. Wider routes are fine, because the
-/// cluster's more specific routes take precedence.
+/// Fails if an existing route lies within one of the cluster's IP ranges. Wider routes are fine,
+/// because the cluster's more specific routes take precedence.
 async fn check_ranges(netlink: &Netlink, ranges: [Ipv4Net; 2]) -> Result<(), NodeNetworkError> {
     for (route, link) in netlink.routes().await? {
         if let Some(range) = ranges.into_iter().find(|range| range.contains(&route)) {
             let links = netlink.list().await?;
             let link = links.into_iter().find(|found| found.index == link).map(|found| found.name);
-            return Err(NodeNetworkError::RangeConflict { range, route, link: link.unwrap_or_default() });
+            return Err(NodeNetworkError::RangeConflict {
+                range,
+                route,
+                link: link.unwrap_or_default(),
+            });
         }
     }
     Ok(())
@@ -247,11 +254,16 @@ async fn max_overlay_mtu(
 }
 
 /// Returns the MTU of the network interface that has the node's underlay address.
-pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Result<u32, NodeNetworkError> {
+pub(crate) async fn underlay_mtu(
+    netlink: &Netlink,
+    underlay: Ipv4Addr,
+) -> Result<u32, NodeNetworkError> {
     for link in netlink.list().await? {
         if netlink.addresses(&link).await?.iter().any(|address| address.addr() == underlay) {
             return match link.mtu {
-                ..UNDERLAY_MTU_MIN => Err(NodeNetworkError::SmallUnderlay { link: link.name, mtu: link.mtu }),
+                ..UNDERLAY_MTU_MIN => {
+                    Err(NodeNetworkError::SmallUnderlay { link: link.name, mtu: link.mtu })
+                }
                 mtu => Ok(mtu),
             };
         }
@@ -259,7 +271,11 @@ pub(crate) async fn underlay_mtu(netlink: &Netlink, underlay: Ipv4Addr) -> Resul
     Err(NodeNetworkError::NoUnderlay(underlay))
 }
 
-async fn ensure_links(netlink: &Netlink, spec: &NodeSpec, mtu: u32) -> Result<NodeLinks, LinkError> {
+async fn ensure_links(
+    netlink: &Netlink,
+    spec: &NodeSpec,
+    mtu: u32,
+) -> Result<NodeLinks, LinkError> {
     let void = BridgeSpec { name: VOID_BRIDGE, mac: None, addresses: Vec::new(), mtu, up: false };
     let void = bridge::ensure_bridge(netlink, &void).await?;
     let mac = Some(Mac::of(spec.overlay.addr()));
@@ -283,9 +299,9 @@ async fn ensure_links(netlink: &Netlink, spec: &NodeSpec, mtu: u32) -> Result<No
     })
 }
 
-/// Ensures a bridge port whose frames Dray captures with packet sockets. The port is one end of a veth pair.
-/// Its peer is up, for capturing, but attached to `dray-void`, so that the node's network stack doesn't
-/// respond to the frames.
+/// Ensures a bridge port whose frames Dray captures with packet sockets. The port is one end of a
+/// veth pair. Its peer is up, for capturing, but attached to `dray-void`, so that the node's
+/// network stack doesn't respond to the frames.
 async fn ensure_capture_port(
     netlink: &Netlink,
     [port, peer]: [&str; 2],
@@ -330,12 +346,14 @@ pub(crate) const WIREGUARD_OVERHEAD_BYTES: u32 = 80;
 /// The bridge port that receives Ethernet frames whose destination has no forwarding entry.
 pub const MISS_PORT: &str = "dray-ask";
 
-/// The veth peer of [`MISS_PORT`], on which the agent captures Ethernet frames whose destination has no
-/// forwarding entry.
+/// The veth peer of [`MISS_PORT`], on which the agent captures Ethernet frames whose destination
+/// has no forwarding entry.
 pub const MISS_PEER: &str = "dray-asked";
 
-/// The bridge port that receives Ethernet frames addressed to frozen tasks, so that they can be buffered.
+/// The bridge port that receives Ethernet frames addressed to frozen tasks, so that they can be
+/// buffered.
 pub const BUFFER_PORT: &str = "dray-hold";
 
-/// The veth peer of [`BUFFER_PORT`], on which the agent captures Ethernet frames addressed to frozen tasks.
+/// The veth peer of [`BUFFER_PORT`], on which the agent captures Ethernet frames addressed to
+/// frozen tasks.
 pub const BUFFER_PEER: &str = "dray-held";

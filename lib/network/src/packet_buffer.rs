@@ -1,12 +1,12 @@
-//! Buffers the packets of a task that is frozen for a migration, and delivers them when it resumes, on this
-//! node or another.
+//! Buffers the packets of a task that is frozen for a migration, and delivers them when it resumes,
+//! on this node or another.
 //!
-//! Dropping the packets would cost more time than the freeze itself. *Incoming:* the peer's TCP would back
-//! off and retransmit long after the instance resumes. So the task's MAC is pointed at the buffer port, and
-//! its frames queue in a packet socket's kernel buffer, without any thread running. *Outgoing*, while the
-//! instance is blocked: a restored socket's first packet needs an ARP reply, and a lost ARP request is
-//! retried only after a second. This module answers such requests itself, since the MAC is derived from the
-//! IP address.
+//! Dropping the packets would cost more time than the freeze itself. *Incoming:* the peer's TCP
+//! would back off and retransmit long after the instance resumes. So the task's MAC is pointed at
+//! the buffer port, and its frames queue in a packet socket's kernel buffer, without any thread
+//! running. *Outgoing*, while the instance is blocked: a restored socket's first packet needs an
+//! ARP reply, and a lost ARP request is retried only after a second. This module answers such
+//! requests itself, since the MAC is derived from the IP address.
 //!
 //! ```text
 //!   source: buffer incoming ---> (freeze, block) -+-> committed: relay to the tunnel for a while, then forward there
@@ -14,10 +14,9 @@
 //!   target: buffer outgoing ---> (restore) -------+-> committed: unblock, then release to the bridge
 //! ```
 //!
-//! If the agent dies, the buffered frames are lost and TCP retransmits them, which is slower but still
-//! correct.
+//! If the agent dies, the buffered frames are lost and TCP retransmits them, which is slower but
+//! still correct.
 
-use crate::node::{BUFFER_PORT, NodeNetwork};
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
@@ -31,10 +30,11 @@ use crate::address::{Mac, host_end_name};
 use crate::arp::ArpRequest;
 use crate::netlink::LinkError;
 use crate::netns::NetNsError;
+use crate::node::{BUFFER_PORT, NodeNetwork};
 use crate::sys::PacketSocket;
 
-/// Size of the socket buffer that holds one frozen task's packets. The kernel doubles it for its own
-/// bookkeeping.
+/// Size of the socket buffer that holds one frozen task's packets. The kernel doubles it for its
+/// own bookkeeping.
 const BUFFER_BYTES: i32 = 4 << 20;
 
 /// A buffer for the Ethernet frames sent to a task while it is frozen.
@@ -71,8 +71,8 @@ struct PacketBuffer {
 pub struct ReleaseStats {
     /// Number of buffered Ethernet frames delivered.
     pub frames: u32,
-    /// Number of Ethernet frames that overflowed the buffer or could not be sent. Their senders have to
-    /// retransmit them.
+    /// Number of Ethernet frames that overflowed the buffer or could not be sent. Their senders
+    /// have to retransmit them.
     pub lost: u32,
 }
 
@@ -103,20 +103,26 @@ pub enum PacketBufferError {
 }
 
 impl NodeNetwork {
-    /// Opens a buffer for a task's incoming packets without redirecting any traffic yet. Call this before the
-    /// task is frozen.
+    /// Opens a buffer for a task's incoming packets without redirecting any traffic yet. Call this
+    /// before the task is frozen.
     pub fn prepare_incoming(&self, address: Ipv4Addr) -> Result<IncomingBuffer, PacketBufferError> {
-        let buffer = self.open_buffer(self.links.buffer_peer, Some(Mac::of(address)), address.to_string())?;
+        let buffer =
+            self.open_buffer(self.links.buffer_peer, Some(Mac::of(address)), address.to_string())?;
         Ok(IncomingBuffer { buffer, address })
     }
 
-    /// Redirects all Ethernet frames on this node that are addressed to a task into its packet buffer.
-    pub async fn start_buffering_incoming(&self, incoming: &IncomingBuffer) -> Result<(), PacketBufferError> {
+    /// Redirects all Ethernet frames on this node that are addressed to a task into its packet
+    /// buffer.
+    pub async fn start_buffering_incoming(
+        &self,
+        incoming: &IncomingBuffer,
+    ) -> Result<(), PacketBufferError> {
         self.cancel_relay(incoming.address).await;
         Ok(self.steer(Mac::of(incoming.address), self.links.buffer_port, BUFFER_PORT).await?)
     }
 
-    /// Delivers the buffered packets to a task instance on this node. Unblock its network traffic first.
+    /// Delivers the buffered packets to a task instance on this node. Unblock its network traffic
+    /// first.
     pub async fn release_to_instance(
         &self,
         incoming: IncomingBuffer,
@@ -126,10 +132,10 @@ impl NodeNetwork {
         incoming.buffer.release(link.index)
     }
 
-    /// Forwards a migrated task's buffered packets, and those that arrive within `duration`, to its new node.
-    /// Other nodes learn of the migration slightly later, and what they send here meanwhile would be lost.
-    /// Afterwards the kernel forwards the packets to wherever the task is by then. Stops immediately if the
-    /// task migrates back.
+    /// Forwards a migrated task's buffered packets, and those that arrive within `duration`, to its
+    /// new node. Other nodes learn of the migration slightly later, and what they send here
+    /// meanwhile would be lost. Afterwards the kernel forwards the packets to wherever the task is
+    /// by then. Stops immediately if the task migrates back.
     pub async fn relay_to_node(
         &self,
         incoming: IncomingBuffer,
@@ -155,8 +161,8 @@ impl NodeNetwork {
             () = ended.cancelled() => {}
         }
 
-        // Hold the lock, so that a task that migrates back now updates the forwarding entry after this relay
-        // does.
+        // Hold the lock, so that a task that migrates back now updates the forwarding entry after
+        // this relay does.
         let mut relays = self.relays.lock().await;
         if !ended.is_cancelled() {
             relays.remove(&address);
@@ -166,16 +172,16 @@ impl NodeNetwork {
         buffer.finish(released)
     }
 
-    /// Stops forwarding a task's packets to the node it had migrated to, because it is migrating back to this
-    /// node.
+    /// Stops forwarding a task's packets to the node it had migrated to, because it is migrating
+    /// back to this node.
     pub(crate) async fn cancel_relay(&self, address: Ipv4Addr) {
         if let Some(ended) = self.relays.lock().await.remove(&address) {
             ended.cancel();
         }
     }
 
-    /// Sends the buffered packets of a task that isn't on this node into the VXLAN tunnel, and resumes normal
-    /// forwarding for it.
+    /// Sends the buffered packets of a task that isn't on this node into the VXLAN tunnel, and
+    /// resumes normal forwarding for it.
     pub async fn release_to_tunnel(
         &self,
         incoming: IncomingBuffer,
@@ -184,22 +190,31 @@ impl NodeNetwork {
         incoming.buffer.release(self.links.tunnel)
     }
 
-    /// Starts buffering the packets that a task instance sends while its network traffic is blocked.
-    pub async fn buffer_outgoing(&self, instance: &str) -> Result<OutgoingBuffer, PacketBufferError> {
+    /// Starts buffering the packets that a task instance sends while its network traffic is
+    /// blocked.
+    pub async fn buffer_outgoing(
+        &self,
+        instance: &str,
+    ) -> Result<OutgoingBuffer, PacketBufferError> {
         let link = self.netlink.get(&host_end_name(instance)).await?;
         let buffer = self.open_buffer(link.index, None, instance.to_owned())?;
         Ok(OutgoingBuffer { buffer, link: link.index })
     }
 
-    /// Sends a task's buffered outgoing packets. Unblock its network traffic first, so that replies can reach
-    /// it.
-    pub fn release_outgoing(&self, outgoing: OutgoingBuffer) -> Result<ReleaseStats, PacketBufferError> {
+    /// Sends a task's buffered outgoing packets. Unblock its network traffic first, so that replies
+    /// can reach it.
+    pub fn release_outgoing(
+        &self,
+        outgoing: OutgoingBuffer,
+    ) -> Result<ReleaseStats, PacketBufferError> {
         let OutgoingBuffer { buffer, link } = outgoing;
-        buffer.release_with(ReleaseStats::default(), |socket, frame| match ArpRequest::parse(frame) {
-            // Answer ARP directly so that existing connections resume. The next packet is forwarded, or waits
-            // for an endpoint lookup.
-            Some(request) => socket.send(link, &self.arp_reply(&request)),
-            None => socket.send(self.links.bridge, frame),
+        buffer.release_with(ReleaseStats::default(), |socket, frame| {
+            match ArpRequest::parse(frame) {
+                // Answer ARP directly so that existing connections resume. The next packet is
+                // forwarded, or waits for an endpoint lookup.
+                Some(request) => socket.send(link, &self.arp_reply(&request)),
+                None => socket.send(self.links.bridge, frame),
+            }
         })
     }
 
@@ -223,7 +238,11 @@ impl PacketBuffer {
         self.release_more(link, ReleaseStats::default())
     }
 
-    fn release_more(self, link: u32, released: ReleaseStats) -> Result<ReleaseStats, PacketBufferError> {
+    fn release_more(
+        self,
+        link: u32,
+        released: ReleaseStats,
+    ) -> Result<ReleaseStats, PacketBufferError> {
         self.release_with(released, |socket, frame| socket.send(link, frame))
     }
 
@@ -238,7 +257,8 @@ impl PacketBuffer {
         self.finish(released)
     }
 
-    /// Passes the oldest buffered Ethernet frame to `send`. Returns `false` if the buffer was empty.
+    /// Passes the oldest buffered Ethernet frame to `send`. Returns `false` if the buffer was
+    /// empty.
     fn send_next(
         &self,
         send: impl Fn(&PacketSocket, &[u8]) -> io::Result<()>,
@@ -255,7 +275,11 @@ impl PacketBuffer {
     }
 
     /// Forwards Ethernet frames to the network interface `link` as they arrive.
-    async fn relay(&self, link: u32, released: &mut ReleaseStats) -> Result<Infallible, PacketBufferError> {
+    async fn relay(
+        &self,
+        link: u32,
+        released: &mut ReleaseStats,
+    ) -> Result<Infallible, PacketBufferError> {
         let readiness = self.socket.try_clone().and_then(PacketSocket::into_async);
         let readiness = readiness.map_err(|cause| self.read_error(cause))?;
         loop {

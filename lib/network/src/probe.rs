@@ -1,9 +1,8 @@
 //! Tests the paths of the tasks' packets with real ones.
 //!
-//! Other firewalls are opaque, so a packet is injected into the bridge as if a task had sent it. The last
-//! chains of the input and forward hooks record its arrival, and drop it.
+//! Other firewalls are opaque, so a packet is injected into the bridge as if a task had sent it.
+//! The last chains of the input and forward hooks record its arrival, and drop it.
 
-use crate::sys::OFFLOAD_HEADER_BYTES;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -18,6 +17,7 @@ use crate::firewall::list_addresses;
 use crate::floating::uplinks;
 use crate::netlink::LinkError;
 use crate::node::NodeNetwork;
+use crate::sys::OFFLOAD_HEADER_BYTES;
 use crate::tool;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,8 +30,14 @@ const DNS_PORT: u16 = 53;
 impl NodeNetwork {
     /// Whether a host on the overlay answers a ping of the full MTU. Blocks for up to a second.
     pub fn ping(&self, peer: Ipv4Addr) -> io::Result<bool> {
-        let open =
-            || socket_with(AddressFamily::INET, SocketType::RAW, SocketFlags::CLOEXEC, Some(ipproto::ICMP));
+        let open = || {
+            socket_with(
+                AddressFamily::INET,
+                SocketType::RAW,
+                SocketFlags::CLOEXEC,
+                Some(ipproto::ICMP),
+            )
+        };
         let socket = UdpSocket::from(self.namespace().run(open).map_err(io::Error::other)??);
         socket.connect((peer, 0))?;
         socket.set_read_timeout(Some(PING_TIMEOUT / 10))?;
@@ -54,17 +60,21 @@ impl NodeNetwork {
         Ok(false)
     }
 
-    /// Whether this machine has a route to a destination, but drops the tasks' packets to it. Blocks for a
-    /// few milliseconds.
+    /// Whether this machine has a route to a destination, but drops the tasks' packets to it.
+    /// Blocks for a few milliseconds.
     pub fn is_blocked(&self, destination: Ipv4Addr) -> io::Result<bool> {
         self.namespace()
             .run(|| {
-                if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?.connect((destination, DNS_PORT)).is_err() {
+                if UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?
+                    .connect((destination, DNS_PORT))
+                    .is_err()
+                {
                     return Ok(false);
                 }
 
                 self.sender.send(self.links.buffer_peer, &self.probe_frame(destination))?;
-                let has_arrived = || list_addresses("probed").map(|probed| probed.contains(&destination));
+                let has_arrived =
+                    || list_addresses("probed").map(|probed| probed.contains(&destination));
                 if has_arrived()? {
                     return Ok(false);
                 }
@@ -79,23 +89,27 @@ impl NodeNetwork {
     /// Returns how to let the tasks' packets through the machine's other firewall.
     pub fn firewall_remedy(&self) -> String {
         let listed = self.namespace().run(|| tool::run("nft", &["list", "chains"], ""));
-        let chains = listed.ok().and_then(Result::ok).map(|output| output.stdout).unwrap_or_default();
+        let chains =
+            listed.ok().and_then(Result::ok).map(|output| output.stdout).unwrap_or_default();
         remedy(&String::from_utf8_lossy(&chains))
     }
 
     /// Returns a task instance whose interface is on no bridge, because somebody has deleted that.
     pub async fn unplugged_instance(&self) -> Result<Option<String>, LinkError> {
-        let mut unplugged = self.netlink.list().await?.into_iter().filter(|link| link.controller.is_none());
+        let mut unplugged =
+            self.netlink.list().await?.into_iter().filter(|link| link.controller.is_none());
         Ok(unplugged.find_map(|link| link.alias.filter(|alias| host_end_name(alias) == link.name)))
     }
 
     /// Lists the machine's addresses whose interfaces have a carrier.
     pub async fn connected_addresses(&self) -> Result<Vec<Ipv4Net>, LinkError> {
-        let connected = uplinks(&self.netlink).await?.into_iter().filter(|(_, link)| link.has_carrier);
+        let connected =
+            uplinks(&self.netlink).await?.into_iter().filter(|(_, link)| link.has_carrier);
         Ok(connected.map(|(address, _)| address).collect())
     }
 
-    /// Builds an empty UDP datagram (RFC 768, RFC 791) from the overlay's first address, which no task has.
+    /// Builds an empty UDP datagram (RFC 768, RFC 791) from the overlay's first address, which no
+    /// task has.
     fn probe_frame(&self, destination: Ipv4Addr) -> Vec<u8> {
         const ETHERTYPE_IPV4: [u8; 2] = [8, 0];
         /// Version, 28 bytes, no fragment, two hops, UDP.
@@ -121,19 +135,23 @@ impl NodeNetwork {
 fn remedy(chains: &str) -> String {
     if chains.contains("chain ufw-user-input") {
         format!(
-            "run `ufw allow in on {BRIDGE} && ufw route allow in on {BRIDGE} && ufw route allow out on {BRIDGE}`"
+            "run `ufw allow in on {BRIDGE} && ufw route allow in on {BRIDGE} && ufw route allow \
+             out on {BRIDGE}`"
         )
     } else if chains.contains("table inet firewalld") {
         format!(
-            "run `firewall-cmd --permanent --zone trusted --add-interface {BRIDGE} && firewall-cmd --reload`"
+            "run `firewall-cmd --permanent --zone trusted --add-interface {BRIDGE} && \
+             firewall-cmd --reload`"
         )
     } else if chains.contains("chain DOCKER-USER") {
         format!(
-            "run `iptables -I DOCKER-USER -i {BRIDGE} -j ACCEPT && iptables -I DOCKER-USER -o {BRIDGE} -j ACCEPT`"
+            "run `iptables -I DOCKER-USER -i {BRIDGE} -j ACCEPT && iptables -I DOCKER-USER -o \
+             {BRIDGE} -j ACCEPT`"
         )
     } else {
         format!(
-            "let its firewall accept input from {BRIDGE}, and forwarding from and to it (docs/network.md)"
+            "let its firewall accept input from {BRIDGE}, and forwarding from and to it \
+             (docs/network.md)"
         )
     }
 }

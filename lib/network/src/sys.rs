@@ -1,9 +1,9 @@
-//! Packet sockets (packet(7)) for sending raw Ethernet frames on a network interface and buffering received
-//! ones.
+//! Packet sockets (packet(7)) for sending raw Ethernet frames on a network interface and buffering
+//! received ones.
 //!
-//! Every frame is preceded by a `virtio_net_hdr`, in both directions. Frames between containers are often
-//! large segments whose checksums are not filled in yet, and that header records this. Without it, the
-//! receiver would drop a frame that was buffered and resent.
+//! Every frame is preceded by a `virtio_net_hdr`, in both directions. Frames between containers are
+//! often large segments whose checksums are not filled in yet, and that header records this.
+//! Without it, the receiver would drop a frame that was buffered and resent.
 
 #![expect(unsafe_code, reason = "packet sockets and their options have no safe binding")]
 
@@ -25,7 +25,8 @@ pub(crate) const OFFLOAD_HEADER_BYTES: usize = 10;
 /// Maximum Ethernet frame size on a packet socket: a 64 KiB segment plus its headers.
 const LARGEST_FRAME_BYTES: usize = OFFLOAD_HEADER_BYTES + 128 + 65_536;
 
-/// Socket filter return value that accepts the whole frame (the value is the number of bytes to keep).
+/// Socket filter return value that accepts the whole frame (the value is the number of bytes to
+/// keep).
 const ACCEPT: u32 = 0x0004_0000;
 
 /// `AF_PACKET` and `ETH_P_ALL`, in the integer types of `sockaddr_ll`.
@@ -62,8 +63,9 @@ impl PacketSocket {
         Ok(socket)
     }
 
-    /// Opens a packet socket that queues frames arriving on `link` in a kernel buffer of `buffer_bytes`. If
-    /// `mac` is given, only frames addressed to it are queued. The socket can also send.
+    /// Opens a packet socket that queues frames arriving on `link` in a kernel buffer of
+    /// `buffer_bytes`. If `mac` is given, only frames addressed to it are queued. The socket can
+    /// also send.
     pub(crate) fn capture(link: u32, mac: Option<Mac>, buffer_bytes: i32) -> io::Result<Self> {
         let socket = Self::sender()?;
         socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &buffer_bytes)?;
@@ -75,14 +77,18 @@ impl PacketSocket {
         socket.bind(link_address(link)?)
     }
 
-    /// Opens a packet socket that receives the ARP messages on `link`, and costs other traffic nothing.
+    /// Opens a packet socket that receives the ARP messages on `link`, and costs other traffic
+    /// nothing.
     pub(crate) fn arp(link: u32) -> io::Result<Self> {
-        Self::sender()?.bind(libc::sockaddr_ll { sll_protocol: ARP_PROTOCOL.to_be(), ..link_address(link)? })
+        Self::sender()?
+            .bind(libc::sockaddr_ll { sll_protocol: ARP_PROTOCOL.to_be(), ..link_address(link)? })
     }
 
     fn bind(self, address: libc::sockaddr_ll) -> io::Result<Self> {
         // SAFETY: `address` outlives the call, and the length passed is its size.
-        check(unsafe { libc::bind(self.fd.as_raw_fd(), (&raw const address).cast(), length_of(&address)) })?;
+        check(unsafe {
+            libc::bind(self.fd.as_raw_fd(), (&raw const address).cast(), length_of(&address))
+        })?;
         Ok(self)
     }
 
@@ -92,12 +98,13 @@ impl PacketSocket {
 
     /// Registers the socket with tokio, so that callers can await frames. Requires a tokio runtime.
     pub(crate) fn into_async(self) -> io::Result<AsyncFd<Self>> {
-        // SAFETY: the socket owns its descriptor, never replaces it, and lives as long as the returned value.
+        // SAFETY: the socket owns its descriptor, never replaces it, and lives as long as the
+        // returned value.
         Ok(unsafe { AsyncFd::register_with_interest(self, Interest::READABLE) }?)
     }
 
-    /// Returns the next queued Ethernet frame with its offload header (`virtio_net_hdr`), or `None` if the
-    /// queue is empty.
+    /// Returns the next queued Ethernet frame with its offload header (`virtio_net_hdr`), or `None`
+    /// if the queue is empty.
     pub(crate) fn receive(&self) -> io::Result<Option<Vec<u8>>> {
         let mut frame = Vec::with_capacity(LARGEST_FRAME_BYTES);
         match recv(&self.fd, spare_capacity(&mut frame), RecvFlags::empty()) {
@@ -107,8 +114,8 @@ impl PacketSocket {
         }
     }
 
-    /// Sends an Ethernet frame, with its offload header (`virtio_net_hdr`) in front, out of the network
-    /// interface with this index.
+    /// Sends an Ethernet frame, with its offload header (`virtio_net_hdr`) in front, out of the
+    /// network interface with this index.
     pub(crate) fn send(&self, link: u32, frame: &[u8]) -> io::Result<()> {
         let address = link_address(link)?;
         // SAFETY: `frame` and `address` outlive the call, and the lengths passed are their sizes.
@@ -125,8 +132,8 @@ impl PacketSocket {
         if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Returns the number of Ethernet frames dropped since the last call because the socket's buffer was
-    /// full.
+    /// Returns the number of Ethernet frames dropped since the last call because the socket's
+    /// buffer was full.
     pub(crate) fn dropped(&self) -> io::Result<u32> {
         let mut stats = MaybeUninit::<libc::tpacket_stats>::zeroed();
         let mut length = length_of(&stats);
@@ -144,17 +151,19 @@ impl PacketSocket {
         Ok(unsafe { stats.assume_init() }.tp_drops)
     }
 
-    /// Stops queueing new Ethernet frames on the socket. Frames that are already queued can still be read.
+    /// Stops queueing new Ethernet frames on the socket. Frames that are already queued can still
+    /// be read.
     pub(crate) fn stop_receiving(&self) -> io::Result<()> {
         self.attach(&mut [instruction(libc::BPF_RET | libc::BPF_K, 0, 0)])
     }
 
-    /// Attaches a socket filter that accepts only Ethernet frames addressed to `mac`. It compares the first
-    /// four and the next two bytes.
+    /// Attaches a socket filter that accepts only Ethernet frames addressed to `mac`. It compares
+    /// the first four and the next two bytes.
     fn filter(&self, mac: Mac) -> io::Result<()> {
         let [a, b, c, d, e, f] = mac.0;
         let load = |size, offset| instruction(libc::BPF_LD | size | libc::BPF_ABS, 0, offset);
-        let unless = |value, skip| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, skip, value);
+        let unless =
+            |value, skip| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, skip, value);
         let keep_bytes = |length| instruction(libc::BPF_RET | libc::BPF_K, 0, length);
         let mut program = [
             load(libc::BPF_W, 0),
@@ -176,9 +185,16 @@ impl PacketSocket {
 
     /// Sets a socket option. `T` must be the option's own C type.
     fn set<T>(&self, level: i32, option: i32, value: &T) -> io::Result<()> {
-        // SAFETY: `value` outlives the call, the length passed is its size, and the kernel only reads it.
+        // SAFETY: `value` outlives the call, the length passed is its size, and the kernel only
+        // reads it.
         let done = unsafe {
-            libc::setsockopt(self.fd.as_raw_fd(), level, option, (&raw const *value).cast(), length_of(value))
+            libc::setsockopt(
+                self.fd.as_raw_fd(),
+                level,
+                option,
+                (&raw const *value).cast(),
+                length_of(value),
+            )
         };
         check(done).map(drop)
     }
@@ -219,7 +235,8 @@ mod tests {
 
     const LOOPBACK: u32 = 1;
 
-    /// Builds a minimal frame: empty offload header, MAC addresses, EtherType, and one identifying byte.
+    /// Builds a minimal frame: empty offload header, MAC addresses, EtherType, and one identifying
+    /// byte.
     fn frame(number: u8) -> Vec<u8> {
         [[0; OFFLOAD_HEADER_BYTES + 12].as_slice(), &[0x88, 0xb5, number], &[0; 60]].concat()
     }
@@ -234,7 +251,9 @@ mod tests {
     fn stop_receiving_drops_later_frames() {
         let work = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+            assert!(
+                Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success()
+            );
             let sender = PacketSocket::sender().unwrap();
             let keeper = PacketSocket::capture(LOOPBACK, None, 1 << 20).unwrap();
             for number in 0..3 {

@@ -1,9 +1,10 @@
-//! The veth pair that connects a task instance to the network: its host end on the node, `eth0` in the
-//! container's namespace.
+//! The veth pair that connects a task instance to the network: its host end on the node, `eth0` in
+//! the container's namespace.
 //!
-//! A host end is named after its instance, has the instance id as its alias, and is created *blocked*:
-//! nothing reaches a new namespace until [`crate::ingress_block`] unblocks it. The container's network namespace is
-//! owned by the container's user namespace, in which the node's root has all capabilities.
+//! A host end is named after its instance, has the instance id as its alias, and is created
+//! *blocked*: nothing reaches a new namespace until [`crate::ingress_block`] unblocks it. The
+//! container's network namespace is owned by the container's user namespace, in which the node's
+//! root has all capabilities.
 
 use std::net::Ipv4Addr;
 
@@ -22,11 +23,13 @@ pub const CONTAINER_END: &str = "eth0";
 /// The desired state of a task's veth pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VethSpec<'a> {
-    /// The ID of the task instance that owns the veth pair: `<task>@<fencing epoch>`, such as `redis-0@3`.
+    /// The ID of the task instance that owns the veth pair: `<task>@<fencing epoch>`, such as
+    /// `redis-0@3`.
     pub instance: &'a str,
     /// The task's IP address. It gets the prefix length of the cluster's range.
     pub address: Ipv4Addr,
-    /// A second address, from which the task's connections to the outside come ([`crate::floating`]).
+    /// A second address, from which the task's connections to the outside come
+    /// ([`crate::floating`]).
     pub floating_ip: Option<Ipv4Addr>,
 }
 
@@ -34,8 +37,8 @@ pub struct VethSpec<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostEnd {
     pub link: String,
-    /// The task instance that owns the veth pair, or `None` if the agent died between creating the interface
-    /// and recording the owner in its alias.
+    /// The task instance that owns the veth pair, or `None` if the agent died between creating the
+    /// interface and recording the owner in its alias.
     pub instance: Option<String>,
 }
 
@@ -43,7 +46,10 @@ pub struct HostEnd {
 #[derive(Debug, thiserror::Error)]
 pub enum VethError {
     /// The veth interface name derived from the task instance's ID is in use by another instance.
-    #[error("veth name conflict: network interface {link} belongs to instance {owner}, not to {instance}")]
+    #[error(
+        "veth name conflict: network interface {link} belongs to instance {owner}, not to \
+         {instance}"
+    )]
     NameConflict { link: String, owner: String, instance: String },
     /// A network interface could not be created or configured.
     #[error(transparent)]
@@ -73,17 +79,23 @@ fn plan_pair(
             owner: owner.to_owned(),
             instance: spec.instance.to_owned(),
         }),
-        _ if container.is_none() => Ok(vec![PairStep::Delete, PairStep::Create, PairStep::SetAlias]),
+        _ if container.is_none() => {
+            Ok(vec![PairStep::Delete, PairStep::Create, PairStep::SetAlias])
+        }
         None => Ok(vec![PairStep::SetAlias]),
         Some(_) => Ok(Vec::new()),
     }
 }
 
 impl NodeNetwork {
-    /// Connects the network namespace `container` to the node, sets its address, MAC and default route, and
-    /// brings its interfaces up. A new veth pair starts with its traffic blocked; an existing one stays
-    /// blocked or unblocked.
-    pub async fn ensure_veth(&self, spec: &VethSpec<'_>, container: &NetNs) -> Result<(), VethError> {
+    /// Connects the network namespace `container` to the node, sets its address, MAC and default
+    /// route, and brings its interfaces up. A new veth pair starts with its traffic blocked; an
+    /// existing one stays blocked or unblocked.
+    pub async fn ensure_veth(
+        &self,
+        spec: &VethSpec<'_>,
+        container: &NetNs,
+    ) -> Result<(), VethError> {
         let name = host_end_name(spec.instance);
         container.run(apply_container_sysctls).map_err(LinkError::from)?;
         let inside = Netlink::open_in(container)?;
@@ -101,8 +113,8 @@ impl NodeNetwork {
         self.netlink.delete(&host_end_name(instance)).await
     }
 
-    /// Deletes a veth pair by its host end, even if no task is recorded as its owner. Returns whether it
-    /// existed.
+    /// Deletes a veth pair by its host end, even if no task is recorded as its owner. Returns
+    /// whether it existed.
     pub async fn delete_host_end(&self, end: &HostEnd) -> Result<bool, LinkError> {
         self.netlink.delete(&end.link).await
     }
@@ -111,8 +123,9 @@ impl NodeNetwork {
     pub async fn host_ends(&self) -> Result<Vec<HostEnd>, LinkError> {
         let links = self.netlink.list().await?;
         let ours = links.into_iter().filter(|link| link.name.starts_with(HOST_END_PREFIX));
-        let found =
-            ours.filter(|link| [self.links.bridge, self.links.void].map(Some).contains(&link.controller));
+        let found = ours.filter(|link| {
+            [self.links.bridge, self.links.void].map(Some).contains(&link.controller)
+        });
         Ok(found.map(|link| HostEnd { link: link.name, instance: link.alias }).collect())
     }
 
@@ -134,9 +147,15 @@ impl NodeNetwork {
         }
     }
 
-    /// Creates both ends of a veth pair in one netlink request, the container end in its namespace and the
-    /// host end on the always-down bridge `dray-void`, so that neither is ever attached elsewhere.
-    async fn create_pair(&self, spec: &VethSpec<'_>, container: &NetNs, name: &str) -> Result<(), LinkError> {
+    /// Creates both ends of a veth pair in one netlink request, the container end in its namespace
+    /// and the host end on the always-down bridge `dray-void`, so that neither is ever attached
+    /// elsewhere.
+    async fn create_pair(
+        &self,
+        spec: &VethSpec<'_>,
+        container: &NetNs,
+        name: &str,
+    ) -> Result<(), LinkError> {
         let inner = LinkUnspec::new_with_name(CONTAINER_END)
             .address(Mac::of(spec.address).0.to_vec())
             .mtu(self.mtu())
@@ -151,7 +170,11 @@ impl NodeNetwork {
         self.netlink.create(name, message).await
     }
 
-    async fn configure_inside(&self, spec: &VethSpec<'_>, inside: &Netlink) -> Result<(), LinkError> {
+    async fn configure_inside(
+        &self,
+        spec: &VethSpec<'_>,
+        inside: &Netlink,
+    ) -> Result<(), LinkError> {
         let overlay = self.spec().overlay;
         let address = Ipv4Net::new_assert(spec.address, overlay.prefix_len());
         let link = inside.get(CONTAINER_END).await?;
@@ -165,7 +188,8 @@ impl NodeNetwork {
     }
 }
 
-/// Lets every user of a container send pings without a capability (icmp(7)). `root_gid` is its root group on the host.
+/// Lets every user of a container send pings without a capability (icmp(7)). `root_gid` is its root
+/// group on the host.
 ///
 /// # Errors
 /// Fails if the namespace can't be entered.
@@ -182,9 +206,11 @@ fn apply_container_sysctls() {
     set_sysctl("net/ipv4/ip_unprivileged_port_start", "0");
     // ARP requests come from the task's own address, even for a packet from its floating IP.
     set_sysctl("net/ipv4/conf/default/arp_announce", "2");
-    // A server that replaces its `SO_REUSEPORT` listener, as Caddy does on a reload, keeps the queued connections.
+    // A server that replaces its `SO_REUSEPORT` listener, as Caddy does on a reload, keeps the
+    // queued connections.
     set_sysctl("net/ipv4/tcp_migrate_req", "1");
-    // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to TCP if it is off.
+    // CRIU can't save MPTCP sockets. Go's listeners try MPTCP first since 1.24, and fall back to
+    // TCP if it is off.
     set_sysctl("net/mptcp/enabled", "0");
 }
 
@@ -209,8 +235,11 @@ mod tests {
 
     #[test]
     fn plans_veth_changes() {
-        let spec =
-            VethSpec { instance: "redis-0@3", address: Ipv4Addr::new(10, 88, 1, 1), floating_ip: None };
+        let spec = VethSpec {
+            instance: "redis-0@3",
+            address: Ipv4Addr::new(10, 88, 1, 1),
+            floating_ip: None,
+        };
         let check = |host: Option<Link>, container: Option<Link>, want: &[PairStep]| {
             assert_eq!(plan_pair(&spec, host.as_ref(), container.as_ref()).unwrap(), want);
         };
@@ -221,6 +250,9 @@ mod tests {
         check(Some(link(Some("redis-0@3"))), None, &[Delete, Create, SetAlias]);
         check(Some(link(None)), None, &[Delete, Create, SetAlias]);
         let taken = plan_pair(&spec, Some(&link(Some("web-7@1"))), None).unwrap_err();
-        assert!(taken.to_string().ends_with("belongs to instance web-7@1, not to redis-0@3"), "{taken}");
+        assert!(
+            taken.to_string().ends_with("belongs to instance web-7@1, not to redis-0@3"),
+            "{taken}"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The VXLAN device `dray-vx`, which carries Ethernet frames between nodes. MAC learning is disabled;
-//! [`crate::forwarding`] programs its FDB.
+//! The VXLAN device `dray-vx`, which carries Ethernet frames between nodes. MAC learning is
+//! disabled; [`crate::forwarding`] programs its FDB.
 
 use std::net::Ipv4Addr;
 
@@ -30,8 +30,8 @@ pub struct TunnelSpec {
 /// One configuration change to the VXLAN device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TunnelStep {
-    /// Delete the VXLAN device, because settings that can't be changed after creation differ from the desired
-    /// ones.
+    /// Delete the VXLAN device, because settings that can't be changed after creation differ from
+    /// the desired ones.
     Delete,
     Create,
     SetMtu,
@@ -42,7 +42,8 @@ pub enum TunnelStep {
 
 /// Lists the changes that bring the VXLAN device to its desired state, without applying them.
 pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<TunnelStep> {
-    let settings = VxlanSettings { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
+    let settings =
+        VxlanSettings { vni: want.vni, port: want.port, local: Some(want.local), learning: false };
     let fresh = [TunnelStep::Create, TunnelStep::SetMtu, TunnelStep::Attach, TunnelStep::Up];
     let Some(link) = have else { return fresh.to_vec() };
     if link.tunnel != Some(settings) {
@@ -56,8 +57,13 @@ pub fn plan_tunnel(want: &TunnelSpec, have: Option<&Link>, bridge: u32) -> Vec<T
     needed.into_iter().filter_map(|(needed, step)| needed.then_some(step)).collect()
 }
 
-/// Creates or updates the VXLAN device to match `want`, attaches it to `bridge`, and returns its link.
-pub async fn ensure_tunnel(netlink: &Netlink, want: &TunnelSpec, bridge: u32) -> Result<Link, LinkError> {
+/// Creates or updates the VXLAN device to match `want`, attaches it to `bridge`, and returns its
+/// link.
+pub async fn ensure_tunnel(
+    netlink: &Netlink,
+    want: &TunnelSpec,
+    bridge: u32,
+) -> Result<Link, LinkError> {
     let have = netlink.find(TUNNEL).await?;
     for step in plan_tunnel(want, have.as_ref(), bridge) {
         apply_tunnel_step(netlink, want, bridge, step).await?;
@@ -76,12 +82,15 @@ async fn apply_tunnel_step(
     match step {
         TunnelStep::Delete => netlink.delete(TUNNEL).await.map(drop),
         TunnelStep::Create => {
-            let message = LinkVxlan::new(TUNNEL, want.vni).local(want.local).port(want.port).learning(false);
+            let message =
+                LinkVxlan::new(TUNNEL, want.vni).local(want.local).port(want.port).learning(false);
             netlink.create(TUNNEL, message.build()).await
         }
         TunnelStep::SetMtu => {
             let link = netlink.get(TUNNEL).await?;
-            netlink.change("set the MTU of", TUNNEL, by_index(link.index).mtu(want.mtu).build()).await
+            netlink
+                .change("set the MTU of", TUNNEL, by_index(link.index).mtu(want.mtu).build())
+                .await
         }
         TunnelStep::Attach => bridge::attach(netlink, &netlink.get(TUNNEL).await?, bridge).await,
         TunnelStep::Up => netlink.bring_up(TUNNEL).await,
@@ -94,8 +103,10 @@ mod tests {
 
     #[test]
     fn plans_tunnel_changes() {
-        let want = TunnelSpec { vni: 88, port: 4789, local: Ipv4Addr::new(10, 77, 0, 11), mtu: 1450 };
-        let tunnel = VxlanSettings { vni: 88, port: 4789, local: Some(want.local), learning: false };
+        let want =
+            TunnelSpec { vni: 88, port: 4789, local: Ipv4Addr::new(10, 77, 0, 11), mtu: 1450 };
+        let tunnel =
+            VxlanSettings { vni: 88, port: 4789, local: Some(want.local), learning: false };
         let link = Link {
             index: 7,
             has_carrier: true,

@@ -1,6 +1,6 @@
-//! A virtual switch between network namespaces: a bridge in its own namespace, with a veth pair ("cable") to
-//! each simulated machine. Local clusters and tests use it to be independent of the host's links, routes and
-//! firewall. Real nodes don't use it.
+//! A virtual switch between network namespaces: a bridge in its own namespace, with a veth pair
+//! ("cable") to each simulated machine. Local clusters and tests use it to be independent of the
+//! host's links, routes and firewall. Real nodes don't use it.
 
 use ipnet::Ipv4Net;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
@@ -34,15 +34,20 @@ impl VirtualSwitch {
         Ok(Self { netlink, switch })
     }
 
-    /// Assigns an IP address to the virtual switch itself, so that simulated machines can use its network
-    /// namespace as a gateway.
+    /// Assigns an IP address to the virtual switch itself, so that simulated machines can use its
+    /// network namespace as a gateway.
     pub async fn ensure_address(&self, address: Ipv4Net) -> Result<(), LinkError> {
         self.netlink.add_address(&self.netlink.get(SWITCH).await?, address).await
     }
 
-    /// Connects a simulated machine to the virtual switch's port named `port` with a veth pair, and assigns
-    /// `address` to the machine's end. An existing veth pair is kept.
-    pub async fn ensure_cable(&self, port: &str, machine: &NetNs, address: Ipv4Net) -> Result<(), LinkError> {
+    /// Connects a simulated machine to the virtual switch's port named `port` with a veth pair, and
+    /// assigns `address` to the machine's end. An existing veth pair is kept.
+    pub async fn ensure_cable(
+        &self,
+        port: &str,
+        machine: &NetNs,
+        address: Ipv4Net,
+    ) -> Result<(), LinkError> {
         let inside = Netlink::open_in(machine)?;
         if inside.find(MACHINE_END).await?.is_none() {
             self.replace_cable(port, machine, address).await?;
@@ -54,14 +59,15 @@ impl VirtualSwitch {
         inside.bring_up(MACHINE_END).await
     }
 
-    /// Partitions a simulated machine from the network as a broken switch would: its interface stays up, but
-    /// its packets are dropped.
+    /// Partitions a simulated machine from the network as a broken switch would: its interface
+    /// stays up, but its packets are dropped.
     pub async fn cut(&self, port: &str) -> Result<(), LinkError> {
         let link = self.netlink.get(port).await?;
         self.netlink.change("disconnect", port, by_index(link.index).nocontroller().build()).await
     }
 
-    /// Reconnects a simulated machine to the virtual switch after a network partition by [`Self::cut`].
+    /// Reconnects a simulated machine to the virtual switch after a network partition by
+    /// [`Self::cut`].
     pub async fn join(&self, port: &str) -> Result<(), LinkError> {
         attach(&self.netlink, &self.netlink.get(port).await?, self.switch).await
     }
@@ -72,13 +78,19 @@ impl VirtualSwitch {
         Ok(link.is_some_and(|link| link.controller == Some(self.switch)))
     }
 
-    /// Creates the veth pair for a simulated machine. First deletes any old interface named `port`, because a
-    /// veth can briefly outlive the deleted network namespace of its peer.
-    async fn replace_cable(&self, port: &str, machine: &NetNs, address: Ipv4Net) -> Result<(), LinkError> {
+    /// Creates the veth pair for a simulated machine. First deletes any old interface named `port`,
+    /// because a veth can briefly outlive the deleted network namespace of its peer.
+    async fn replace_cable(
+        &self,
+        port: &str,
+        machine: &NetNs,
+        address: Ipv4Net,
+    ) -> Result<(), LinkError> {
         self.netlink.delete(port).await?;
         // Like a real machine, it has the same MAC address after a reboot.
         let mac = [&[0x02, 0x77], &address.addr().octets()[..]].concat();
-        let inner = LinkUnspec::new_with_name(MACHINE_END).address(mac).setns_by_fd(machine.raw()).build();
+        let inner =
+            LinkUnspec::new_with_name(MACHINE_END).address(mac).setns_by_fd(machine.raw()).build();
         let cable = LinkVeth::new(port, MACHINE_END)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(inner)))
             .controller(self.switch)

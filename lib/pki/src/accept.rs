@@ -1,11 +1,11 @@
 //! Accepts mutual TLS connections, and routes each one by the identity in its client certificate.
 
-use crate::tls::{Connection, Credentials, Peer};
 use std::collections::VecDeque;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -14,20 +14,23 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::tls::{Connection, Credentials, Peer};
+
 /// How much a refused client may still send.
 const LINGER_BYTES: u64 = 64 << 10;
 /// Delay after an accept error that an immediate retry won't fix, such as too many open files.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout of a client's TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of pending TLS handshakes per source IP. A new one evicts the oldest from that IP instead
-/// of being refused: a node shares its IP with its tasks, which could otherwise lock it out by filling the
-/// limit.
+/// Maximum number of pending TLS handshakes per source IP. A new one evicts the oldest from that IP
+/// instead of being refused: a node shares its IP with its tasks, which could otherwise lock it out
+/// by filling the limit.
 pub const HANDSHAKES_PER_ADDRESS: usize = 256;
-/// Maximum number of pending TLS handshakes in total. A new one evicts the oldest, so that stalled clients
-/// can't lock others out.
+/// Maximum number of pending TLS handshakes in total. A new one evicts the oldest, so that stalled
+/// clients can't lock others out.
 const HANDSHAKES_MAX: usize = 8192;
-/// The read buffer of a node's connections, over which migrations arrive. rustls by itself reads 4 KiB at a time.
+/// The read buffer of a node's connections, over which migrations arrive. rustls by itself reads 4
+/// KiB at a time.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 /// A connection from a client whose certificate, if it has one, is trusted.
@@ -43,18 +46,25 @@ pub struct AcceptQueues {
 }
 
 impl Credentials {
-    /// Accepts TLS connections until the listener fails, and sends each to the queue for its kind of client.
+    /// Accepts TLS connections until the listener fails, and sends each to the queue for its kind
+    /// of client.
     pub async fn accept(self, listener: TcpListener, queues: AcceptQueues) {
         self.accept_buffered(listener, queues, 1).await;
     }
 
-    async fn accept_buffered(self, listener: TcpListener, queues: AcceptQueues, buffer_bytes: usize) {
+    async fn accept_buffered(
+        self,
+        listener: TcpListener,
+        queues: AcceptQueues,
+        buffer_bytes: usize,
+    ) {
         let mut handshakes = UntrustedClients::default();
         loop {
             match listener.accept().await {
                 Ok((tcp, from)) => {
                     let tcp = BufReader::with_capacity(buffer_bytes, tcp);
-                    handshakes.spawn(from.ip(), handshake_and_dispatch(tcp, self.clone(), queues.clone()))
+                    handshakes
+                        .spawn(from.ip(), handshake_and_dispatch(tcp, self.clone(), queues.clone()))
                 }
                 // The socket has been destroyed, and will never listen again.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -89,15 +99,17 @@ impl Credentials {
 pub struct UntrustedClients(VecDeque<(IpAddr, AbortHandle)>);
 
 impl UntrustedClients {
-    /// Spawns a client's task. If there are too many, aborts the oldest one, which closes its connection.
+    /// Spawns a client's task. If there are too many, aborts the oldest one, which closes its
+    /// connection.
     pub fn spawn(&mut self, from: IpAddr, serve: impl Future<Output = ()> + Send + 'static) {
         self.0.retain(|(_, task)| !task.is_finished());
         let same = |(address, _): &(IpAddr, _)| *address == from;
-        let oldest = if self.0.iter().filter(|caller| same(caller)).count() >= HANDSHAKES_PER_ADDRESS {
-            self.0.iter().position(same)
-        } else {
-            (self.0.len() >= HANDSHAKES_MAX).then_some(0)
-        };
+        let oldest =
+            if self.0.iter().filter(|caller| same(caller)).count() >= HANDSHAKES_PER_ADDRESS {
+                self.0.iter().position(same)
+            } else {
+                (self.0.len() >= HANDSHAKES_MAX).then_some(0)
+            };
         if let Some((address, task)) = oldest.and_then(|at| self.0.remove(at)) {
             tracing::debug!(%address, "dropping a connection: too many unauthenticated clients");
             task.abort();
@@ -107,7 +119,11 @@ impl UntrustedClients {
 }
 
 /// Performs the TLS handshake, and queues the connection if it succeeds.
-async fn handshake_and_dispatch(tcp: BufReader<TcpStream>, credentials: Credentials, queues: AcceptQueues) {
+async fn handshake_and_dispatch(
+    tcp: BufReader<TcpStream>,
+    credentials: Credentials,
+    queues: AcceptQueues,
+) {
     let handshake = async {
         tcp.get_ref().set_nodelay(true)?;
         let changes = credentials.verifier().subscribe();
@@ -115,7 +131,8 @@ async fn handshake_and_dispatch(tcp: BufReader<TcpStream>, credentials: Credenti
         match tls.accept(tcp).into_fallible().await {
             Ok(stream) => Ok(Connection::new(stream.into(), changes)),
             Err((error, mut tcp)) => {
-                // Closing a socket with unread data resets it, and the client would miss the alert that says why.
+                // Closing a socket with unread data resets it, and the client would miss the alert
+                // that says why.
                 tcp.shutdown().await?;
                 let _ = tokio::io::copy(&mut tcp.take(LINGER_BYTES), &mut tokio::io::sink()).await;
                 Err(error)
@@ -161,7 +178,10 @@ mod tests {
             (handshakes.0.len(), handshakes.0.back().unwrap().0 == from)
         };
         assert_eq!(flood(0), (HANDSHAKES_PER_ADDRESS, true));
-        assert!(timeout(HANDSHAKE_TIMEOUT, closed).await.is_ok(), "the oldest handshake must be evicted");
+        assert!(
+            timeout(HANDSHAKE_TIMEOUT, closed).await.is_ok(),
+            "the oldest handshake must be evicted"
+        );
         for host in 1..32 {
             flood(host);
         }

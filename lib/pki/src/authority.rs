@@ -1,23 +1,29 @@
-//! The cluster key, which is the certificate authority (CA), and from which the keys for secrets and backups derive.
+//! The cluster key, which is the certificate authority (CA), and from which the keys for secrets
+//! and backups derive.
 //!
-//! Every scheduler has it in `cluster.key`: a CA certificate and its private key, as PEM. A rotation appends another
-//! pair. The pairs are numbered from 1, and none is ever dropped, so the newest file opens every backup.
+//! Every scheduler has it in `cluster.key`: a CA certificate and its private key, as PEM. A
+//! rotation appends another pair. The pairs are numbered from 1, and none is ever dropped, so the
+//! newest file opens every backup.
 
-use crate::tls::{Credentials, CredentialsError, Peer, PublicKey, SERVER_NAME, write_private};
-use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
-    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
-};
-use ring::hmac::{self, HMAC_SHA256};
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 use std::{fmt, fs, io};
 
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, SanType,
+};
+use ring::hmac::{self, HMAC_SHA256};
+
+use crate::tls::{Credentials, CredentialsError, Peer, PublicKey, SERVER_NAME, write_private};
+
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 /// The default lifetime of a daemon's certificate.
 pub const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Number of earlier CAs that sign the newest one, so that those who trust only them still recognize a scheduler.
+/// Number of earlier CAs that sign the newest one, so that those who trust only them still
+/// recognize a scheduler.
 const CROSS_SIGNERS_MAX: usize = 16;
 
 /// The contents of `cluster.key`. Safe to debug-print.
@@ -117,12 +123,17 @@ impl ClusterKey {
 
     /// Returns the certificates of CA `number` and of all later ones, as PEM.
     pub fn roots_since(&self, number: u32) -> String {
-        (1..).zip(self.all()).filter(|(at, _)| *at >= number).map(|(_, one)| one.root.as_str()).collect()
+        (1..)
+            .zip(self.all())
+            .filter(|(at, _)| *at >= number)
+            .map(|(_, one)| one.root.as_str())
+            .collect()
     }
 
     /// Derives 32 secret bytes for `purpose` from each CA's key, oldest first.
     pub fn derive(&self, purpose: &str) -> Vec<hmac::Tag> {
-        let master = |one: &Authority| hmac::Key::new(HMAC_SHA256, one.issuer.key().serialized_der());
+        let master =
+            |one: &Authority| hmac::Key::new(HMAC_SHA256, one.issuer.key().serialized_der());
         self.all().map(|one| hmac::sign(&master(one), purpose.as_bytes())).collect()
     }
 
@@ -136,11 +147,16 @@ impl ClusterKey {
         (1..=self.number()).any(|number| authority_name(number) == name)
     }
 
-    /// Returns a certificate from the newest CA, followed by that CA's cross-signed certificates, as PEM.
-    pub fn issue(&self, subject: &CertificateSubject, key: &PublicKey) -> Result<String, AuthorityError> {
+    /// Returns a certificate from the newest CA, followed by that CA's cross-signed certificates,
+    /// as PEM.
+    pub fn issue(
+        &self,
+        subject: &CertificateSubject,
+        key: &PublicKey,
+    ) -> Result<String, AuthorityError> {
         let mut params = params(&subject.name());
-        params.not_after =
-            rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(subject.expires_ms.div_ceil(1000));
+        params.not_after = rcgen::date_time_ymd(1970, 1, 1)
+            + Duration::from_secs(subject.expires_ms.div_ceil(1000));
         params.subject_alt_names = subject.alternative_names()?;
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
@@ -170,7 +186,9 @@ impl Authority {
         let [root, key] = blocks else { return Err(AuthorityError::Malformed) };
         let key = KeyPair::try_from(key.contents()).map_err(|_| AuthorityError::Malformed)?;
         let parsed = x509_parser::parse_x509_certificate(root.contents());
-        if !parsed.is_ok_and(|(_, root)| *root.public_key().subject_public_key.data == *key.der_bytes()) {
+        if !parsed
+            .is_ok_and(|(_, root)| *root.public_key().subject_public_key.data == *key.der_bytes())
+        {
             return Err(AuthorityError::Malformed);
         }
         let root = crate::tls::certificate_pem(root.contents());
@@ -222,7 +240,8 @@ impl PrivateKey {
         }
         let text = fs::read_to_string(file);
         let key = text.and_then(|text| KeyPair::from_pem(&text).map_err(io::Error::other));
-        key.map(PrivateKey).map_err(|cause| CredentialsError::Read { path: file.into(), cause }.into())
+        key.map(PrivateKey)
+            .map_err(|cause| CredentialsError::Read { path: file.into(), cause }.into())
     }
 
     /// Returns the key as PEM.
@@ -240,7 +259,8 @@ impl PrivateKey {
     }
 }
 
-/// Returns the key that has signed a certificate signing request. The rest of the request is ignored.
+/// Returns the key that has signed a certificate signing request. The rest of the request is
+/// ignored.
 pub fn requested_key(request: &str) -> Result<PublicKey, AuthorityError> {
     let key = CertificateSigningRequestParams::from_pem(request)?.public_key;
     if *key.algorithm() != PKCS_ECDSA_P256_SHA256 {
@@ -290,7 +310,8 @@ fn params(name: &str) -> CertificateParams {
     params.use_authority_key_identifier_extension = true;
     // The default derives from the key, which a renewal keeps.
     let random = ring::rand::generate::<[u8; 16]>(&ring::rand::SystemRandom::new());
-    params.serial_number = random.ok().map(|random| rcgen::SerialNumber::from_slice(&random.expose()));
+    params.serial_number =
+        random.ok().map(|random| rcgen::SerialNumber::from_slice(&random.expose()));
     params
 }
 

@@ -6,12 +6,13 @@
 //!
 //! The first two lines are readable without the key, and are authenticated with the contents.
 
-use crate::authority::ClusterKey;
 use dray_model::ClusterId;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::Tag;
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
+
+use crate::authority::ClusterKey;
 
 const MAGIC: &[u8] = b"dray-backup 1\n";
 
@@ -45,7 +46,8 @@ pub enum BackupError {
     #[error("the file is not a backup of a cluster's state, or its beginning is damaged")]
     NotABackup,
     #[error(
-        "the backup of cluster {0} was encrypted with another key; use the newest cluster.key of that cluster"
+        "the backup of cluster {0} was encrypted with another key; use the newest cluster.key of \
+         that cluster"
     )]
     WrongKey(ClusterId),
     #[error("the backup is damaged or incomplete; use another one")]
@@ -59,14 +61,23 @@ impl ClusterKey {
     ///
     /// # Errors
     /// Fails if the system has no random numbers.
-    pub fn seal_backup(&self, summary: Summary, mut contents: Vec<u8>) -> Result<Vec<u8>, BackupError> {
+    pub fn seal_backup(
+        &self,
+        summary: Summary,
+        mut contents: Vec<u8>,
+    ) -> Result<Vec<u8>, BackupError> {
         let (key_id, cipher) = self.backup_keys().last().ok_or(BackupError::Encrypt)?;
-        let header = serde_json::to_vec(&Header { key_id, summary }).map_err(|_| BackupError::Encrypt)?;
+        let header =
+            serde_json::to_vec(&Header { key_id, summary }).map_err(|_| BackupError::Encrypt)?;
         let head = [MAGIC, &header, b"\n"].concat();
         let nonce: [u8; NONCE_LEN] =
             generate(&SystemRandom::new()).map_err(|_| BackupError::Encrypt)?.expose();
         cipher
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(&head), &mut contents)
+            .seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::from(&head),
+                &mut contents,
+            )
             .map_err(|_| BackupError::Encrypt)?;
         Ok([&head[..], &nonce, &contents].concat())
     }
@@ -76,15 +87,17 @@ impl ClusterKey {
     /// # Errors
     /// Fails if the file has another key, or if any byte of it has changed.
     pub fn open_backup<'a>(&self, file: &'a mut [u8]) -> Result<(Summary, &'a [u8]), BackupError> {
-        let line =
-            file.strip_prefix(MAGIC).and_then(|rest| rest.split_inclusive(|byte| *byte == b'\n').next());
+        let line = file
+            .strip_prefix(MAGIC)
+            .and_then(|rest| rest.split_inclusive(|byte| *byte == b'\n').next());
         let line = line.ok_or(BackupError::NotABackup)?;
         let header: Header = serde_json::from_slice(line).map_err(|_| BackupError::NotABackup)?;
         let found = self.backup_keys().find(|(id, _)| *id == header.key_id);
         let (_, cipher) = found.ok_or(BackupError::WrongKey(header.summary.cluster))?;
         let (head, rest) = file.split_at_mut(MAGIC.len() + line.len());
         let (nonce, sealed) = rest.split_first_chunk_mut().ok_or(BackupError::Damaged)?;
-        let opened = cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(head), sealed);
+        let opened =
+            cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(head), sealed);
         Ok((header.summary, opened.map_err(|_| BackupError::Damaged)?))
     }
 
@@ -127,7 +140,8 @@ mod tests {
             let mut flipped = file.clone();
             flipped[at] ^= 1;
             assert!(
-                key.open_backup(&mut flipped).is_err() && key.open_backup(&mut file[..at].to_vec()).is_err(),
+                key.open_backup(&mut flipped).is_err()
+                    && key.open_backup(&mut file[..at].to_vec()).is_err(),
                 "byte {at}"
             );
         }

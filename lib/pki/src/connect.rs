@@ -1,20 +1,22 @@
 //! Client connections that verify the server's identity.
 //!
-//! Every certificate in the cluster is also valid as a server certificate, so a stolen node key could
-//! impersonate a scheduler to a client that only checks the CA. This module also checks the server's URI SAN
-//! before any data is sent.
+//! Every certificate in the cluster is also valid as a server certificate, so a stolen node key
+//! could impersonate a scheduler to a client that only checks the CA. This module also checks the
+//! server's URI SAN before any data is sent.
 
-use crate::tls::{Connection, Credentials, HTTP_2, PAGE_STREAM, Peer, SERVER_NAME};
-use hyper_util::rt::TokioIo;
-use rustls::pki_types::ServerName;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
 use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
+
+use crate::tls::{Connection, Credentials, HTTP_2, PAGE_STREAM, Peer, SERVER_NAME};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -50,8 +52,8 @@ impl ExpectedPeer {
     }
 }
 
-/// Failure to create a gRPC channel. An unreachable or unexpected peer is only detected when the channel is
-/// used.
+/// Failure to create a gRPC channel. An unreachable or unexpected peer is only detected when the
+/// channel is used.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid address {address:?}: expected host:port")]
 pub struct ChannelError {
@@ -78,16 +80,21 @@ impl Credentials {
         Ok(connection.into_inner())
     }
 
-    /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and only accepts a
-    /// server with the expected identity.
+    /// Creates a channel to `host:port` that connects lazily, reconnects automatically, and only
+    /// accepts a server with the expected identity.
     ///
     /// # Errors
     /// Fails if the address is malformed.
-    pub fn channel_to(&self, address: &str, expected: ExpectedPeer) -> Result<Channel, ChannelError> {
+    pub fn channel_to(
+        &self,
+        address: &str,
+        expected: ExpectedPeer,
+    ) -> Result<Channel, ChannelError> {
         self.channel_with(address, expected, |endpoint| endpoint)
     }
 
-    /// Like [`Credentials::channel_to`], but lets `settings` override the default endpoint settings.
+    /// Like [`Credentials::channel_to`], but lets `settings` override the default endpoint
+    /// settings.
     ///
     /// # Errors
     /// Fails if the address is malformed.
@@ -109,8 +116,8 @@ impl Credentials {
     }
 }
 
-/// Applies the default connection settings. Their HTTP/2 keep-alive detects a dead peer within about ten
-/// seconds.
+/// Applies the default connection settings. Their HTTP/2 keep-alive detects a dead peer within
+/// about ten seconds.
 fn with_defaults(endpoint: Endpoint) -> Endpoint {
     endpoint
         .tcp_nodelay(true)

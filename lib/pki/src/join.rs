@@ -1,13 +1,15 @@
-//! The text of a join token. It has all that a new machine needs: where the schedulers are, the CA by which it
-//! recognizes them, and a secret.
+//! The text of a join token. It has all that a new machine needs: where the schedulers are, the CA
+//! by which it recognizes them, and a secret.
 
-use crate::tls::{Credentials, CredentialsError, certificate_pem, certificates};
+use std::str::FromStr;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use dray_proto::internal::JoinTokenContents;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
-use std::str::FromStr;
+
+use crate::tls::{Credentials, CredentialsError, certificate_pem, certificates};
 
 /// Starts every join token, so that secret scanners recognize one.
 const PREFIX: &str = "drayjoin_";
@@ -31,7 +33,12 @@ impl JoinToken {
         secret: [u8; SECRET_BYTES],
     ) -> Result<JoinToken, CredentialsError> {
         let root = certificates(root, "CA certificate")?.swap_remove(0).to_vec().into();
-        Ok(JoinToken(JoinTokenContents { cluster_id, schedulers, root, secret: secret.to_vec().into() }))
+        Ok(JoinToken(JoinTokenContents {
+            cluster_id,
+            schedulers,
+            root,
+            secret: secret.to_vec().into(),
+        }))
     }
 
     pub fn text(&self) -> String {
@@ -63,13 +70,16 @@ impl FromStr for JoinToken {
         let bytes = text.trim().strip_prefix(PREFIX).and_then(|rest| BASE64.decode(rest).ok());
         let contents = bytes.and_then(|bytes| JoinTokenContents::decode(&bytes[..]).ok());
         let is_complete = |one: &JoinTokenContents| {
-            one.secret.len() == SECRET_BYTES && !one.schedulers.is_empty() && !one.cluster_id.is_empty()
+            one.secret.len() == SECRET_BYTES
+                && !one.schedulers.is_empty()
+                && !one.cluster_id.is_empty()
         };
         contents.filter(is_complete).map(JoinToken).ok_or(MalformedToken)
     }
 }
 
-/// Returns the ID of a token with this secret, and the hash that the cluster stores in place of the secret.
+/// Returns the ID of a token with this secret, and the hash that the cluster stores in place of the
+/// secret.
 pub fn identify(secret: &[u8]) -> (String, String) {
     let hash = hex::encode(digest(&SHA256, secret));
     (hash[..ID_CHARS].into(), hash)
@@ -83,8 +93,13 @@ mod tests {
     #[test]
     fn only_a_whole_token_parses() {
         let key = ClusterKey::generate().unwrap();
-        let token =
-            JoinToken::new("7".into(), vec!["192.0.2.1:7000".into()], key.root(), [7; SECRET_BYTES]).unwrap();
+        let token = JoinToken::new(
+            "7".into(),
+            vec!["192.0.2.1:7000".into()],
+            key.root(),
+            [7; SECRET_BYTES],
+        )
+        .unwrap();
         let text = token.text();
         let parsed: JoinToken = format!(" {text}\n").parse().unwrap();
         assert_eq!((parsed.schedulers(), parsed.secret()), (token.schedulers(), token.secret()));

@@ -1,29 +1,30 @@
 //! Mutual TLS: a process's own credentials, and the identity of its peer.
 //!
-//! Every TCP connection between Dray's components uses mutual TLS with certificates from the cluster CA. A
-//! certificate's URI SAN identifies its holder: `dray://scheduler/<id>`, `dray://node/<name>` or
-//! `dray://user/<name>`.
+//! Every TCP connection between Dray's components uses mutual TLS with certificates from the
+//! cluster CA. A certificate's URI SAN identifies its holder: `dray://scheduler/<id>`,
+//! `dray://node/<name>` or `dray://user/<name>`.
 
 mod connection;
 mod credentials;
 mod verifier;
 
+use std::fmt;
+use std::sync::Arc;
+
 pub use connection::{Connection, PeerCertificate};
 pub(crate) use connection::{HTTP_2, PAGE_STREAM};
 pub use credentials::{CertificateFiles, Credentials, CredentialsError};
 pub(crate) use credentials::{certificates, write_private};
-
 use dray_model::NodeName;
 use dray_proto::status::Reason;
 use ring::digest::{SHA256, digest};
 use rustls::CipherSuite;
 use rustls::pki_types::CertificateDer;
-use std::fmt;
-use std::sync::Arc;
 use x509_parser::extensions::GeneralName;
 use x509_parser::time::ASN1Time;
 
-/// The DNS name in every scheduler's certificate, for standard clients. Dray's own check the URI SAN.
+/// The DNS name in every scheduler's certificate, for standard clients. Dray's own check the URI
+/// SAN.
 pub const SERVER_NAME: &str = "dray";
 /// The DNS name in every node's certificate, for Prometheus.
 pub const NODE_SERVER_NAME: &str = "dray-node";
@@ -53,8 +54,10 @@ impl std::str::FromStr for Peer {
     type Err = PeerError;
     fn from_str(uri: &str) -> Result<Self, PeerError> {
         let unknown = || PeerError::Unknown(uri.into());
-        let (kind, name) =
-            uri.strip_prefix("dray://").and_then(|rest| rest.split_once('/')).ok_or_else(unknown)?;
+        let (kind, name) = uri
+            .strip_prefix("dray://")
+            .and_then(|rest| rest.split_once('/'))
+            .ok_or_else(unknown)?;
         match kind {
             "scheduler" => name.parse().map(Peer::Scheduler).map_err(|_| unknown()),
             "node" => name.parse().map(Peer::Node).map_err(|_| unknown()),
@@ -126,12 +129,14 @@ impl Certificate {
     }
 
     fn parse(der: &[u8]) -> Result<Certificate, PeerError> {
-        let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(|_| PeerError::Malformed)?;
+        let (_, certificate) =
+            x509_parser::parse_x509_certificate(der).map_err(|_| PeerError::Malformed)?;
         let names = certificate.subject_alternative_name().map_err(|_| PeerError::Malformed)?;
-        let uri = names.iter().flat_map(|names| &names.value.general_names).find_map(|name| match name {
-            GeneralName::URI(uri) if uri.starts_with("dray://") => Some(*uri),
-            _ => None,
-        });
+        let uri =
+            names.iter().flat_map(|names| &names.value.general_names).find_map(|name| match name {
+                GeneralName::URI(uri) if uri.starts_with("dray://") => Some(*uri),
+                _ => None,
+            });
         let issuer = certificate.issuer().iter_common_name().find_map(|name| name.as_str().ok());
         let ms = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0).saturating_mul(1000);
         Ok(Certificate {
@@ -152,8 +157,11 @@ pub(crate) fn certificate_pem(der: &[u8]) -> String {
 /// Installs the process-wide rustls crypto provider. Call once at startup.
 pub fn install_crypto() {
     let mut provider = rustls::crypto::ring::default_provider();
-    // Prefer SHA-256: CPUs accelerate it but not SHA-384, which accounts for a third of a handshake's time.
-    provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+    // Prefer SHA-256: CPUs accelerate it but not SHA-384, which accounts for a third of a
+    // handshake's time.
+    provider
+        .cipher_suites
+        .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     // Fails only if a provider is already installed, which is harmless.
     let _ = provider.install_default();
 }
@@ -173,9 +181,14 @@ mod tests {
         for text in ["dray://scheduler/2", "dray://node/node-1", "dray://user/admin"] {
             assert_eq!(text.parse::<Peer>().unwrap().to_string(), text);
         }
-        for text in
-            ["", "dray://node/", "dray://node/A", "dray://pod/x", "https://node/x", "dray://scheduler/x"]
-        {
+        for text in [
+            "",
+            "dray://node/",
+            "dray://node/A",
+            "dray://pod/x",
+            "https://node/x",
+            "dray://scheduler/x",
+        ] {
             assert!(text.parse::<Peer>().is_err(), "{text}");
         }
     }

@@ -1,8 +1,8 @@
 //! Makes a gRPC call within the process.
 //!
-//! tonic's client isn't used, because its request streams can't fail: a broken upload would look complete.
+//! tonic's client isn't used, because its request streams can't fail: a broken upload would look
+//! complete.
 
-use crate::error::Error;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, Request, Uri, header};
@@ -15,6 +15,8 @@ use tonic::codec::{DecodeBuf, Decoder};
 use tonic::service::Routes;
 use tonic::{Code, Status, Streaming};
 use tower::ServiceExt;
+
+use crate::error::Error;
 
 /// A message as gRPC sends it.
 pub(crate) type Frame = Vec<u8>;
@@ -49,13 +51,14 @@ impl Call {
         }
         let code = response.status();
         let decoder = DynamicDecoder(route.call.output());
-        let messages = Streaming::new_response(decoder, response.into_body(), code, None, Some(usize::MAX));
+        let messages =
+            Streaming::new_response(decoder, response.into_body(), code, None, Some(usize::MAX));
         Ok(messages.map_err(|status| Error::of_call(route, &status)).boxed())
     }
 }
 
-/// The error that a handler reads from a request that wasn't sent completely. The code isn't `CANCELLED`, which
-/// tonic would turn into the end of the stream.
+/// The error that a handler reads from a request that wasn't sent completely. The code isn't
+/// `CANCELLED`, which tonic would turn into the end of the stream.
 pub(crate) fn broken_request() -> Status {
     Status::aborted("the request ended before it was complete")
 }
@@ -63,7 +66,8 @@ pub(crate) fn broken_request() -> Status {
 /// Encodes a message for gRPC: a zero for "not compressed", the length, and the message.
 pub(crate) fn frame(message: &DynamicMessage) -> Result<Frame, Status> {
     let bytes = message.encode_to_vec();
-    let length = u32::try_from(bytes.len()).map_err(|_| Status::out_of_range("the message is too large"))?;
+    let length =
+        u32::try_from(bytes.len()).map_err(|_| Status::out_of_range("the message is too large"))?;
     Ok([&[0][..], &length.to_be_bytes(), &bytes].concat())
 }
 

@@ -1,4 +1,8 @@
-//! Serves the web console's files. They are public: the console has no data, and calls the API like any client.
+//! Serves the web console's files. They are public: the console has no data, and calls the API like
+//! any client.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use axum::Router;
 use axum::extract::Request;
@@ -9,12 +13,11 @@ use axum::http::header::{
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use bytes::Bytes;
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use tokio::sync::Mutex;
 
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+                      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors \
+                      'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 const INDEX: &str = "index.html";
 const TYPES: [(&str, &str); 4] = [
     ("html", "text/html; charset=utf-8"),
@@ -33,7 +36,10 @@ pub fn dir() -> Result<PathBuf, String> {
     if dir.join(INDEX).exists() {
         return Ok(dir);
     }
-    Err(format!("the web console isn't installed in {}; in a source tree, run `make console`", dir.display()))
+    Err(format!(
+        "the web console isn't installed in {}; in a source tree, run `make console`",
+        dir.display()
+    ))
 }
 
 /// Returns the routes `/` and `/ui/...`.
@@ -63,8 +69,8 @@ async fn serve(request: Request) -> Result<Response, (StatusCode, String)> {
     Ok((headers, [("cross-origin-opener-policy", "same-origin")], bytes).into_response())
 }
 
-/// All responses share one copy of a file, because anybody can ask for it a thousand times and read nothing. The small
-/// index is read each time, so that it names the files of the latest build.
+/// All responses share one copy of a file, because anybody can ask for it a thousand times and read
+/// nothing. The small index is read each time, so that it names the files of the latest build.
 async fn read(dir: &Path, name: &str) -> std::io::Result<Bytes> {
     static FILES: Mutex<BTreeMap<String, Bytes>> = Mutex::const_new(BTreeMap::new());
     let mut files = FILES.lock().await;
@@ -79,14 +85,17 @@ fn file_of(path: &str) -> Option<(&str, &'static str)> {
     let name = path.strip_prefix("/ui/assets/").unwrap_or(INDEX);
     let (stem, extension) = name.split_once('.')?;
     let (_, content_type) = TYPES.into_iter().find(|(known, _)| *known == extension)?;
-    stem.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-').then_some((name, content_type))
+    stem.bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+        .then_some((name, content_type))
 }
 
 #[cfg(test)]
 mod tests {
     #[tokio::test]
     async fn responses_share_a_file() {
-        let read = async || super::read(env!("CARGO_MANIFEST_DIR").as_ref(), "Cargo.toml").await.unwrap();
+        let read =
+            async || super::read(env!("CARGO_MANIFEST_DIR").as_ref(), "Cargo.toml").await.unwrap();
         let first = read().await;
         let second = read().await;
         assert_eq!(first.as_ptr(), second.as_ptr());
@@ -97,9 +106,12 @@ mod tests {
         let name = |path| super::file_of(path).map(|(name, _)| name);
         assert_eq!(name("/ui/tasks/db-0.shop"), Some("index.html"));
         assert_eq!(name("/ui/assets/main-X7.js"), Some("main-X7.js"));
-        for path in
-            ["/ui/assets/../a.js", "/ui/assets//etc/a.js", "/ui/assets/%2e%2e%2fa.js", "/ui/assets/key.pem"]
-        {
+        for path in [
+            "/ui/assets/../a.js",
+            "/ui/assets//etc/a.js",
+            "/ui/assets/%2e%2e%2fa.js",
+            "/ui/assets/key.pem",
+        ] {
             assert_eq!(name(path), None, "{path}");
         }
     }

@@ -72,7 +72,8 @@ impl Error {
         }
         let name = translate(status.code()).1;
         let error = json!({ "code": http.as_u16(), "status": name, "message": message, "details": details });
-        let header = (http == StatusCode::UNAUTHORIZED).then(|| (header::WWW_AUTHENTICATE, "Bearer".into()));
+        let header =
+            (http == StatusCode::UNAUTHORIZED).then(|| (header::WWW_AUTHENTICATE, "Bearer".into()));
         Error { http, header, json: json!({ "error": error }).to_string() }
     }
 }

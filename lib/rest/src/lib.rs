@@ -1,13 +1,15 @@
-//! Serves the public gRPC API as REST. One transcoder serves all calls, driven by the options in `proto/dray/v1`.
+//! Serves the public gRPC API as REST. One transcoder serves all calls, driven by the options in
+//! `proto/dray/v1`.
 //!
 //! ```text
 //! HTTP request -> dray_api::route -> gRPC request -> the scheduler's handlers, in this process
 //! HTTP response <- JSON, lines of JSON, bytes or a WebSocket <- gRPC response
 //! ```
 //!
-//! The gRPC request gets the headers and extensions of the HTTP request, so the handlers see the same caller.
-//! This crate authorizes nothing and has no code for any particular call. It reads from one side only as fast as
-//! the other side takes the data, and a call is cancelled when its connection is dropped.
+//! The gRPC request gets the headers and extensions of the HTTP request, so the handlers see the
+//! same caller. This crate authorizes nothing and has no code for any particular call. It reads
+//! from one side only as fast as the other side takes the data, and a call is cancelled when its
+//! connection is dropped.
 
 #![forbid(unsafe_code)]
 
@@ -38,7 +40,8 @@ const SCHEMAS: [(&str, &str); 2] = [
     ("/manifest.schema.json", include_str!("../../../proto/generated/manifest.schema.json")),
 ];
 
-/// Serves `grpc` as gRPC and as REST. The router has only a fallback, so routes can be merged into it.
+/// Serves `grpc` as gRPC and as REST. The router has only a fallback, so routes can be merged into
+/// it.
 ///
 /// WebSockets need HTTP/1.1 connections that are served with upgrades.
 pub fn router(grpc: Routes) -> axum::Router {
@@ -51,14 +54,15 @@ pub fn refuse(request: &Request, status: tonic::Status) -> Response {
     if is_grpc(request) { status.into_http() } else { Error::from(status).into_response() }
 }
 
-/// Returns the header `Authorization`, or its equivalent in a WebSocket's subprotocols: `bearer.TOKEN`. A browser can
-/// set no other header there.
+/// Returns the header `Authorization`, or its equivalent in a WebSocket's subprotocols:
+/// `bearer.TOKEN`. A browser can set no other header there.
 pub fn authorization(headers: &HeaderMap) -> Option<String> {
     if headers.contains_key(header::AUTHORIZATION) {
         return Some(request::text(headers, header::AUTHORIZATION).into());
     }
     let mut protocols = request::text(headers, header::SEC_WEBSOCKET_PROTOCOL).split(',');
-    protocols.find_map(|protocol| Some(format!("Bearer {}", protocol.trim().strip_prefix("bearer.")?)))
+    protocols
+        .find_map(|protocol| Some(format!("Bearer {}", protocol.trim().strip_prefix("bearer.")?)))
 }
 
 /// Whether a request is a gRPC call rather than REST.
@@ -76,7 +80,9 @@ async fn serve(grpc: Routes, request: Request) -> Result<Response, Error> {
         Some((_, schema)) if request.method() == Method::GET => {
             Ok(([(header::CONTENT_TYPE, JSON)], *schema).into_response())
         }
-        Some(_) => Err(Error::mismatch(Mismatch::Verb(vec!["GET"]), request.method(), request.uri())),
+        Some(_) => {
+            Err(Error::mismatch(Mismatch::Verb(vec!["GET"]), request.method(), request.uri()))
+        }
         None => transcode(grpc, request).await,
     }
 }
@@ -84,12 +90,14 @@ async fn serve(grpc: Routes, request: Request) -> Result<Response, Error> {
 async fn transcode(grpc: Routes, request: Request) -> Result<Response, Error> {
     let (head, body) = request.into_parts();
     let found = route::find(head.method.as_str(), head.uri.path());
-    let (route, captures) = found.map_err(|mismatch| Error::mismatch(mismatch, &head.method, &head.uri))?;
+    let (route, captures) =
+        found.map_err(|mismatch| Error::mismatch(mismatch, &head.method, &head.uri))?;
     let (first, rest) = request::read(route, captures, &head, body).await?;
     let form = response::Form::choose(route, &head.headers);
     let call = Call { grpc, route, head };
     // A browser opens at most six HTTP/1.1 connections to a server, but many more WebSockets.
-    let wants_socket = request::text(&call.head.headers, header::UPGRADE).eq_ignore_ascii_case("websocket");
+    let wants_socket =
+        request::text(&call.head.headers, header::UPGRADE).eq_ignore_ascii_case("websocket");
     if route.input == Input::WebSocket || (wants_socket && route.call.is_server_streaming()) {
         return websocket::serve(call, first).await;
     }

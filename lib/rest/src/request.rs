@@ -1,8 +1,8 @@
 //! Checks an HTTP request's headers, and turns its body into messages.
 
-use crate::JSON;
-use crate::call::{Frame, Requests, broken_request, frame};
-use crate::error::Error;
+use std::pin::pin;
+use std::time::Duration;
+
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::request::Parts;
@@ -13,23 +13,31 @@ use dray_proto::convert::ValidationError;
 use dray_proto::status::Reason;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use http_body_util::BodyExt;
-use std::pin::pin;
-use std::time::Duration;
 use tonic::Status;
+
+use crate::JSON;
+use crate::call::{Frame, Requests, broken_request, frame};
+use crate::error::Error;
 
 /// Maximum size of a body that isn't streamed.
 const BODY_BYTES_MAX: usize = dray_api::manifest::TEXT_BYTES_MAX;
 /// How long all of a body that isn't streamed may take to arrive.
-const BODY_TIMEOUT: Duration = if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(30) };
+const BODY_TIMEOUT: Duration =
+    if cfg!(test) { Duration::from_millis(500) } else { Duration::from_secs(30) };
 
-/// Refuses requests from the pages of other sites, to which a browser would add the user's certificate.
+/// Refuses requests from the pages of other sites, to which a browser would add the user's
+/// certificate.
 pub(crate) fn check_origin(request: &Request) -> Result<(), Error> {
     let Some(origin) = request.headers().get(header::ORIGIN) else { return Ok(()) };
-    let own =
-        request.uri().authority().map_or_else(|| text(request.headers(), header::HOST), |host| host.as_str());
+    let own = request
+        .uri()
+        .authority()
+        .map_or_else(|| text(request.headers(), header::HOST), |host| host.as_str());
     match origin.to_str().unwrap_or_default().split_once("://") {
         Some((_, host)) if host.eq_ignore_ascii_case(own) => Ok(()),
-        _ => Err(Reason::PermissionDenied.status("requests from another origin are not allowed").into()),
+        _ => Err(Reason::PermissionDenied
+            .status("requests from another origin are not allowed")
+            .into()),
     }
 }
 
@@ -67,11 +75,18 @@ pub(crate) async fn read(
     Ok((transcoding.await.map_err(Error::internal)??, stream::empty().boxed()))
 }
 
-/// Returns the body's media type without parameters, after refusing a body that would have to be unwrapped.
+/// Returns the body's media type without parameters, after refusing a body that would have to be
+/// unwrapped.
 fn content_type(headers: &HeaderMap) -> Result<String, Error> {
-    let name =
-        text(headers, header::CONTENT_TYPE).split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    if name.starts_with("multipart/") || !matches!(text(headers, header::CONTENT_ENCODING), "" | "identity") {
+    let name = text(headers, header::CONTENT_TYPE)
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase();
+    if name.starts_with("multipart/")
+        || !matches!(text(headers, header::CONTENT_ENCODING), "" | "identity")
+    {
         let message = "a multipart or encoded body is not supported; send the content itself";
         return Err(Error::http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
@@ -80,21 +95,29 @@ fn content_type(headers: &HeaderMap) -> Result<String, Error> {
 
 async fn read_text(body: Body, version: Version, content_type: &str) -> Result<String, Error> {
     // `curl -d` calls any body a form.
-    let is_text = matches!(content_type, "" | JSON | "text/plain" | "application/x-www-form-urlencoded");
+    let is_text =
+        matches!(content_type, "" | JSON | "text/plain" | "application/x-www-form-urlencoded");
     if !is_text && !content_type.ends_with("yaml") && !body.is_end_stream() {
         let message = format!("unsupported Content-Type; use {JSON} or application/yaml");
         return Err(Error::http(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
     let too_slow = |_| {
-        Error::http(StatusCode::REQUEST_TIMEOUT, format!("the body didn't arrive within {BODY_TIMEOUT:?}"))
+        Error::http(
+            StatusCode::REQUEST_TIMEOUT,
+            format!("the body didn't arrive within {BODY_TIMEOUT:?}"),
+        )
     };
-    let bytes = tokio::time::timeout(BODY_TIMEOUT, read_bytes(body, version)).await.map_err(too_slow)??;
+    let bytes =
+        tokio::time::timeout(BODY_TIMEOUT, read_bytes(body, version)).await.map_err(too_slow)??;
     String::from_utf8(bytes).map_err(|_| ValidationError::field("body", "must be UTF-8").into())
 }
 
 async fn read_bytes(body: Body, version: Version) -> Result<Vec<u8>, Error> {
     let too_large = || {
-        Error::http(StatusCode::PAYLOAD_TOO_LARGE, format!("the body exceeds {} MiB", BODY_BYTES_MAX >> 20))
+        Error::http(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("the body exceeds {} MiB", BODY_BYTES_MAX >> 20),
+        )
     };
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return Err(too_large());
@@ -116,7 +139,9 @@ fn check_json(route: &Route, content_type: &str, text: &str) -> Result<(), Valid
         return Ok(());
     }
     let parsed = serde_json::from_str::<serde::de::IgnoredAny>(text);
-    parsed.map(drop).map_err(|error| ValidationError::field("body", format!("invalid JSON: {error}")))
+    parsed
+        .map(drop)
+        .map_err(|error| ValidationError::field("body", format!("invalid JSON: {error}")))
 }
 
 /// Returns the bytes of a body, followed by an error unless the client has completed it.
@@ -130,6 +155,10 @@ fn chunks(body: Body, version: Version) -> impl Stream<Item = Result<Bytes, Stat
             }
         }
         // hyper ends a body without an error if the client resets the stream with `NO_ERROR`.
-        if version == Version::HTTP_2 && !body.is_end_stream() { Err(broken_request()) } else { Ok(None) }
+        if version == Version::HTTP_2 && !body.is_end_stream() {
+            Err(broken_request())
+        } else {
+            Ok(None)
+        }
     })
 }

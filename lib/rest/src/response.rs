@@ -1,8 +1,5 @@
 //! Turns the messages of a call into an HTTP response.
 
-use crate::call::Responses;
-use crate::error::Error;
-use crate::{JSON, request};
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
@@ -10,6 +7,10 @@ use dray_api::json::Json;
 use dray_api::route::{self, Output, Route};
 use futures::{StreamExt, TryStreamExt, future, stream};
 use prost_reflect::DynamicMessage;
+
+use crate::call::Responses;
+use crate::error::Error;
+use crate::{JSON, request};
 
 const LINES: &str = "application/x-ndjson";
 const BYTES: &str = "application/octet-stream";
@@ -24,7 +25,8 @@ pub(crate) enum Form {
 }
 
 impl Form {
-    /// Returns the route's form, unless the messages have content and the client asks for the other one.
+    /// Returns the route's form, unless the messages have content and the client asks for the other
+    /// one.
     pub(crate) fn choose(route: &Route, headers: &HeaderMap) -> Form {
         let accepts = |name| request::text(headers, header::ACCEPT).contains(name);
         match route.output {
@@ -36,19 +38,29 @@ impl Form {
     }
 
     /// Waits for the first message, so that an error before it gets its HTTP status.
-    pub(crate) async fn respond(self, route: &Route, mut responses: Responses) -> Result<Response, Error> {
+    pub(crate) async fn respond(
+        self,
+        route: &Route,
+        mut responses: Responses,
+    ) -> Result<Response, Error> {
         let first = responses.try_next().await?;
         let all = stream::iter(first.map(Ok)).chain(responses.fuse()).boxed();
         let (content_type, body) = match self {
             Form::Json => (
                 JSON,
-                all.and_then(|message| future::ready(line(message))).try_collect::<String>().await?.into(),
+                all.and_then(|message| future::ready(line(message)))
+                    .try_collect::<String>()
+                    .await?
+                    .into(),
             ),
             Form::Lines => (LINES, lines(all)),
             Form::Download => (if route.has_text() { TEXT } else { BYTES }, download(all)),
         };
         // Containers write the content, so a browser must not take it for a page of this origin.
-        Ok(([(header::CONTENT_TYPE, content_type), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], body)
+        Ok((
+            [(header::CONTENT_TYPE, content_type), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")],
+            body,
+        )
             .into_response())
     }
 }
@@ -73,11 +85,13 @@ fn lines(responses: Responses) -> Body {
     }))
 }
 
-/// Writes the content of the messages. An error aborts the body, so that a part can't be taken for the whole.
+/// Writes the content of the messages. An error aborts the body, so that a part can't be taken for
+/// the whole.
 fn download(responses: Responses) -> Body {
     let content = |message| future::ok(route::content(&message).filter(|bytes| !bytes.is_empty()));
     Body::from_stream(responses.try_filter_map(content).or_else(|error| async {
-        // hyper discards what it hasn't written when a body fails, and writes only when the body is pending.
+        // hyper discards what it hasn't written when a body fails, and writes only when the body is
+        // pending.
         tokio::task::yield_now().await;
         Err(error.into_json())
     }))

@@ -1,5 +1,7 @@
 //! Tests the transcoder against fake handlers of real calls.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
@@ -11,7 +13,6 @@ use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
@@ -36,7 +37,9 @@ where
         }
     });
     let serve = |request: Request| async {
-        tonic::server::Grpc::new(tonic_prost::ProstCodec::<O, I>::default()).streaming(service, request).await
+        tonic::server::Grpc::new(tonic_prost::ProstCodec::<O, I>::default())
+            .streaming(service, request)
+            .await
     };
     crate::router(axum::Router::new().route("/{service}/{call}", axum::routing::post(serve)).into())
 }
@@ -94,13 +97,17 @@ async fn fields_come_from_path_query_and_body() {
     let body = "{\n\t\"data\":{\"k\":\"\\ud83d\\ude00\\/\"}}";
     let put: wire::PutSecretRequest = received("PUT /v1/secrets/s?validateOnly=true", body).await;
     let secret = put.secret.unwrap();
-    assert_eq!((&*secret.metadata.unwrap().name, &*secret.data["k"], put.validate_only), ("s", "😀/", true));
+    assert_eq!(
+        (&*secret.metadata.unwrap().name, &*secret.data["k"], put.validate_only),
+        ("s", "😀/", true)
+    );
 
     let apply: wire::ApplyRequest =
         received("POST /v1/manifests:apply content-type:application/yaml", "a: b\n---\n").await;
     assert_eq!(apply.manifests, "a: b\n---\n");
 
-    let query: wire::ExecRequest = received("POST /v1/tasks/t:exec?command=ls&command=-l", "").await;
+    let query: wire::ExecRequest =
+        received("POST /v1/tasks/t:exec?command=ls&command=-l", "").await;
     let line = "POST /v1/tasks/t:exec content-type:application/json";
     assert_eq!(query, received(line, r#"{"command":["ls","-l"]}"#).await);
 }
@@ -108,8 +115,9 @@ async fn fields_come_from_path_query_and_body() {
 #[tokio::test]
 async fn invalid_requests_are_refused() {
     let router = gateway(|(): (), _| async { Ok(replies([Ok(())])) });
-    let bomb = (1..40)
-        .fold("a0: &a0 [x]\n".to_owned(), |text, i| format!("{text}a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1));
+    let bomb = (1..40).fold("a0: &a0 [x]\n".to_owned(), |text, i| {
+        format!("{text}a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1)
+    });
     let large = " ".repeat((4 << 20) + 1);
     for (line, body, code, field) in [
         ("GET /v1/nothing", "", 404, None),
@@ -135,10 +143,17 @@ async fn invalid_requests_are_refused() {
     ] {
         let response = send(&router, line, body.to_owned()).await;
         assert_eq!(response.status(), code, "{line}");
-        assert_eq!(response.headers().get("allow").is_some_and(|allow| allow == "GET"), code == 405);
+        assert_eq!(
+            response.headers().get("allow").is_some_and(|allow| allow == "GET"),
+            code == 405
+        );
         let error = &value(response).await["error"];
         assert_eq!(error["code"], code);
-        assert_eq!(error["details"][1]["fieldViolations"][0]["field"].as_str(), field, "{line}: {error}");
+        assert_eq!(
+            error["details"][1]["fieldViolations"][0]["field"].as_str(),
+            field,
+            "{line}: {error}"
+        );
     }
     assert_eq!(send(&router, "GET /v1/tasks/t origin:https://dray:7000", "").await.status(), 200);
     assert_eq!(send(&router, "GET /openapi.json", "").await.status(), 200);
@@ -148,10 +163,12 @@ async fn invalid_requests_are_refused() {
 async fn streamed_bodies_have_limits_too() {
     let router = gateway(|(): (), _| async { Ok(replies([Ok(())])) });
     let endless = |bytes: usize, pause_ms| {
-        Body::from_stream(stream::repeat(Bytes::from(vec![b' '; bytes])).then(move |chunk| async move {
-            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            Ok::<_, Status>(chunk)
-        }))
+        Body::from_stream(stream::repeat(Bytes::from(vec![b' '; bytes])).then(
+            move |chunk| async move {
+                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                Ok::<_, Status>(chunk)
+            },
+        ))
     };
     assert_eq!(send(&router, "PUT /v1/secrets/s", endless(1, 20)).await.status(), 408);
     assert_eq!(send(&router, "PUT /v1/secrets/s", endless(3 << 20, 0)).await.status(), 413);
@@ -198,8 +215,11 @@ async fn errors_in_streams_are_never_lost() {
     assert_eq!(text(send(&router, "GET /v1/tasks/whole:logs", "").await).await, "hi\nhi\n");
     assert_eq!(text(send(&router, "GET /v1/tasks/empty:logs", "").await).await, "");
     assert_eq!(send(&router, "GET /v1/tasks/early:logs", "").await.status(), 404);
-    assert!(send(&router, "GET /v1/tasks/late:logs", "").await.into_body().collect().await.is_err());
-    let lines = text(send(&router, "GET /v1/tasks/late:logs accept:application/x-ndjson", "").await).await;
+    assert!(
+        send(&router, "GET /v1/tasks/late:logs", "").await.into_body().collect().await.is_err()
+    );
+    let lines =
+        text(send(&router, "GET /v1/tasks/late:logs accept:application/x-ndjson", "").await).await;
     let lines: Vec<Value> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(
         (lines.len(), &lines[0]["lines"][0]["text"], &lines[1]["error"]["code"]),
@@ -214,8 +234,12 @@ async fn a_broken_upload_is_an_error_for_the_handler() {
         Ok(replies([Ok(wire::CopyInResponse { warnings: vec![chunks.len().to_string()] })]))
     });
     let line = "POST /v1/tasks/t:copyIn?path=/";
-    let upload = |last: Result<&'static str, Status>| Body::from_stream(stream::iter([Ok("a"), last]));
-    assert_eq!(value(send(&router, line, upload(Ok("b"))).await).await, json!({ "warnings": ["2"] }));
+    let upload =
+        |last: Result<&'static str, Status>| Body::from_stream(stream::iter([Ok("a"), last]));
+    assert_eq!(
+        value(send(&router, line, upload(Ok("b"))).await).await,
+        json!({ "warnings": ["2"] })
+    );
     assert_eq!(send(&router, line, upload(Err(Status::cancelled("")))).await.status(), 409);
 }
 
@@ -225,7 +249,10 @@ async fn connect(router: axum::Router, head: &str, until: &str) -> DuplexStream 
     tokio::spawn(async {
         let io = hyper_util::rt::TokioIo::new(server);
         let service = hyper_util::service::TowerToHyperService::new(router);
-        hyper::server::conn::http1::Builder::new().serve_connection(io, service).with_upgrades().await
+        hyper::server::conn::http1::Builder::new()
+            .serve_connection(io, service)
+            .with_upgrades()
+            .await
     });
     client.write_all(format!("{head}\r\n\r\n").as_bytes()).await.unwrap();
     let mut response = Vec::new();
@@ -251,7 +278,8 @@ async fn lines_are_flushed_and_a_dropped_connection_cancels_the_call() {
     tokio::time::timeout(Duration::from_secs(20), test).await.unwrap();
 }
 
-/// Sends short messages, each with its opcode, to a command that echoes its input. Returns the replies.
+/// Sends short messages, each with its opcode, to a command that echoes its input. Returns the
+/// replies.
 async fn converse(messages: &[(u8, &str)]) -> Vec<(u8, Vec<u8>)> {
     use wire::{exec_request::Message as In, exec_response::Message as Out};
     let router = gateway(|_: wire::ExecRequest, rest| async {

@@ -1,12 +1,12 @@
 //! Carries a call that streams over a WebSocket.
 //!
-//! The URL gives the first message. After it, a binary message is the content of the `(body)` field, and a text
-//! message is any other message as JSON. An empty text message ends the client's stream, while closing the socket
-//! cancels the call. The server closes with code 1000, or sends `{"error":...}` and closes with 1011.
+//! The URL gives the first message. After it, a binary message is the content of the `(body)`
+//! field, and a text message is any other message as JSON. An empty text message ends the client's
+//! stream, while closing the socket cancels the call. The server closes with code 1000, or sends
+//! `{"error":...}` and closes with 1011.
 
-use crate::call::{Call, Frame, Responses, broken_request};
-use crate::error::Error;
-use crate::response::json;
+use std::time::Duration;
+
 use axum::extract::FromRequestParts;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::http::{StatusCode, header};
@@ -15,10 +15,14 @@ use dray_api::route::{self, Route};
 use futures::stream::{self, SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt, TryStreamExt};
 use prost_reflect::DynamicMessage;
-use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The subprotocol that the server selects. A browser that offers its token as one needs the server to select another.
+use crate::call::{Call, Frame, Responses, broken_request};
+use crate::error::Error;
+use crate::response::json;
+
+/// The subprotocol that the server selects. A browser that offers its token as one needs the server
+/// to select another.
 const PROTOCOL: &str = "dray";
 /// Maximum size of a message from the client.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
@@ -30,39 +34,52 @@ type Sender = mpsc::Sender<Option<DynamicMessage>>;
 
 /// Starts the call before the upgrade, so that a refusal gets its HTTP status.
 pub(crate) async fn serve(mut call: Call, first: Frame) -> Result<Response, Error> {
-    let upgrade = WebSocketUpgrade::from_request_parts(&mut call.head, &()).await.map_err(|rejection| {
-        let message = format!("this route needs a WebSocket over HTTP/1.1: {rejection}");
-        Error::http(StatusCode::UPGRADE_REQUIRED, message).with_header(header::UPGRADE, "websocket")
-    })?;
+    let upgrade =
+        WebSocketUpgrade::from_request_parts(&mut call.head, &()).await.map_err(|rejection| {
+            let message = format!("this route needs a WebSocket over HTTP/1.1: {rejection}");
+            Error::http(StatusCode::UPGRADE_REQUIRED, message)
+                .with_header(header::UPGRADE, "websocket")
+        })?;
     let route = call.route;
     let (sender, receiver) = mpsc::channel(1);
     let rest = stream::try_unfold(receiver, |mut receiver| async {
         let next: Option<DynamicMessage> = receiver.recv().await.ok_or_else(broken_request)?;
         Ok(next.map(|message| (message, receiver)))
     });
-    let rest = if route.call.is_client_streaming() { rest.boxed() } else { stream::empty().boxed() };
+    let rest =
+        if route.call.is_client_streaming() { rest.boxed() } else { stream::empty().boxed() };
     // The subprotocols may have a token, which only the server in front of this crate needs.
     call.head.headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
     let responses = call.start(first, rest).await?;
-    let upgrade =
-        upgrade.protocols([PROTOCOL]).max_message_size(MESSAGE_BYTES_MAX).max_frame_size(MESSAGE_BYTES_MAX);
+    let upgrade = upgrade
+        .protocols([PROTOCOL])
+        .max_message_size(MESSAGE_BYTES_MAX)
+        .max_frame_size(MESSAGE_BYTES_MAX);
     Ok(upgrade.on_upgrade(move |socket| relay(socket, route, sender, responses)))
 }
 
 async fn relay(socket: WebSocket, route: &Route, sender: Sender, responses: Responses) {
     let (mut sink, mut source) = socket.split();
-    // The call is over when either direction is, so cancelling the other loses nothing that is still wanted.
+    // The call is over when either direction is, so cancelling the other loses nothing that is
+    // still wanted.
     let result = tokio::select! {
         result = receive(&mut source, route, sender) => result,
         result = send(&mut sink, responses) => result,
     };
-    // Closing a socket with unread input would reset the connection, and the client could lose the last messages.
+    // Closing a socket with unread input would reset the connection, and the client could lose the
+    // last messages.
     let drain = async { while let Some(Ok(_)) = source.next().await {} };
-    let _ = tokio::time::timeout(CLOSE_TIMEOUT, futures::future::join(close(&mut sink, result), drain)).await;
+    let _ =
+        tokio::time::timeout(CLOSE_TIMEOUT, futures::future::join(close(&mut sink, result), drain))
+            .await;
 }
 
 /// Passes the client's messages to the handler, until the client closes the socket.
-async fn receive(source: &mut SplitStream<WebSocket>, route: &Route, sender: Sender) -> Result<(), Error> {
+async fn receive(
+    source: &mut SplitStream<WebSocket>,
+    route: &Route,
+    sender: Sender,
+) -> Result<(), Error> {
     let unreadable =
         |error| Error::http(StatusCode::BAD_REQUEST, format!("read from the WebSocket: {error}"));
     while let Some(message) = source.try_next().await.map_err(unreadable)? {
@@ -83,7 +100,10 @@ async fn receive(source: &mut SplitStream<WebSocket>, route: &Route, sender: Sen
 }
 
 /// Passes the handler's messages to the client, until the call ends.
-async fn send(sink: &mut SplitSink<WebSocket, Message>, mut responses: Responses) -> Result<(), Error> {
+async fn send(
+    sink: &mut SplitSink<WebSocket, Message>,
+    mut responses: Responses,
+) -> Result<(), Error> {
     while let Some(response) = responses.try_next().await? {
         let message = match route::content(&response) {
             Some(bytes) => Message::Binary(bytes),

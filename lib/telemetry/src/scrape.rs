@@ -1,4 +1,9 @@
-//! Collects the metrics of one scrape. Most are read at that moment, so a series ends together with its object.
+//! Collects the metrics of one scrape. Most are read at that moment, so a series ends together with
+//! its object.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use dray_model::TaskId;
 use prometheus_client::collector::Collector;
@@ -6,17 +11,14 @@ use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet, prometheus_text
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::{Metric, Registry};
 use rustix::process::{Resource, getrlimit};
-use std::fmt;
-use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 
 /// The media type of [`Scrape::into_text`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 pub type Labels = Vec<(&'static str, String)>;
 
-/// The response to a scrape. A metric whose name ends in `_total` is a counter, and any other is a gauge. A help text
-/// has no final period.
+/// The response to a scrape. A metric whose name ends in `_total` is a counter, and any other is a
+/// gauge. A help text has no final period.
 pub struct Scrape(Registry);
 
 /// Objects of one kind, each of which has a series in every metric that is added.
@@ -44,8 +46,9 @@ impl Scrape {
         );
         let process = procfs::process::Process::myself().ok();
         let stat = process.as_ref().and_then(|process| process.stat().ok());
-        let cpu =
-            stat.as_ref().map(|stat| (stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64);
+        let cpu = stat
+            .as_ref()
+            .map(|stat| (stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64);
         scrape.add("process_cpu_seconds_total", "CPU time of the daemon", cpu);
         let resident = stat.map(|stat| stat.rss * procfs::page_size());
         scrape.add("process_resident_memory_bytes", "Resident memory of the daemon", resident);
@@ -85,7 +88,8 @@ impl Scrape {
         self.0.register(name, help, metric);
     }
 
-    /// Adds a histogram from its buckets: each upper bound, with the observations that no lower bucket has.
+    /// Adds a histogram from its buckets: each upper bound, with the observations that no lower
+    /// bucket has.
     pub fn add_histogram(
         &mut self,
         name: &'static str,
@@ -106,7 +110,12 @@ impl Scrape {
 }
 
 impl<T> Rows<'_, T> {
-    pub fn add<V: Value>(self, name: &'static str, help: &'static str, read: impl Fn(&T) -> V) -> Self {
+    pub fn add<V: Value>(
+        self,
+        name: &'static str,
+        help: &'static str,
+        read: impl Fn(&T) -> V,
+    ) -> Self {
         let values = self.rows.iter().map(|row| read(row).sample()).collect();
         self.registry.register_collector(Box::new(Column {
             name,
@@ -118,9 +127,14 @@ impl<T> Rows<'_, T> {
     }
 }
 
-/// Returns the labels that identify a task in all metrics. They are Kubernetes', so that its dashboards work.
+/// Returns the labels that identify a task in all metrics. They are Kubernetes', so that its
+/// dashboards work.
 pub fn task_labels(id: &TaskId) -> Labels {
-    vec![("namespace", id.namespace().into()), ("workload", id.workload.short().into()), ("pod", id.short())]
+    vec![
+        ("namespace", id.namespace().into()),
+        ("workload", id.workload.short().into()),
+        ("pod", id.short()),
+    ]
 }
 
 /// Converts milliseconds to Prometheus' unit of time.
@@ -156,14 +170,17 @@ struct Column {
 impl Collector for Column {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let counter = self.name.strip_suffix("_total");
-        let (name, kind) = counter.map_or((self.name, MetricType::Gauge), |name| (name, MetricType::Counter));
+        let (name, kind) =
+            counter.map_or((self.name, MetricType::Gauge), |name| (name, MetricType::Counter));
         let mut metric = encoder.encode_descriptor(name, &format!("{}.", self.help), None, kind)?;
         for (labels, value) in self.labels.iter().zip(&self.values) {
             match (value, counter) {
                 (None, _) => {}
                 (Some(value), None) => metric.encode_family(labels)?.encode_gauge(value)?,
                 (Some(value), Some(_)) => {
-                    metric.encode_family(labels)?.encode_counter::<NoLabelSet, _, u64>(value, None)?;
+                    metric
+                        .encode_family(labels)?
+                        .encode_counter::<NoLabelSet, _, u64>(value, None)?;
                 }
             }
         }
@@ -196,9 +213,12 @@ mod tests {
     fn labels_are_escaped_and_missing_values_are_omitted() {
         let mut scrape = Scrape(Registry::default());
         let rows = [("a\"\n", Some(2u64)), ("b", None)];
-        scrape.rows(rows, |row| vec![("name", row.0.into())]).add("things_total", "Things", |row| row.1);
-        let expected =
-            "# HELP things_total Things.\n# TYPE things_total counter\nthings_total{name=\"a\\\"\\n\"} 2.0\n";
+        scrape.rows(rows, |row| vec![("name", row.0.into())]).add(
+            "things_total",
+            "Things",
+            |row| row.1,
+        );
+        let expected = "# HELP things_total Things.\n# TYPE things_total counter\nthings_total{name=\"a\\\"\\n\"} 2.0\n";
         assert_eq!(scrape.into_text(), expected);
     }
 }

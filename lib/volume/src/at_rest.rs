@@ -28,7 +28,13 @@ impl ImageAtRest {
     pub fn open(path: &Path) -> Result<Self, SendError> {
         let modified = modified(path)?;
         let (image, size_bytes) = open(path)?;
-        Ok(Self { path: path.to_owned(), image, size_bytes, modified, dirty: BlockSet::full(size_bytes) })
+        Ok(Self {
+            path: path.to_owned(),
+            image,
+            size_bytes,
+            modified,
+            dirty: BlockSet::full(size_bytes),
+        })
     }
 
     /// Skips the blocks that a replica has, like [`BlockSender::resync`] without a link.
@@ -44,7 +50,8 @@ impl ImageAtRest {
     /// Fails if the image has been modified, for example by mounting it, or on I/O errors.
     pub fn send(&self, out: &mut impl Write) -> Result<VolumeRoundStats, SendError> {
         let mut out = RecordWriter::new(out);
-        out.write(StreamRecord::Start { round: 0, size_bytes: self.size_bytes }).map_err(SendError::Send)?;
+        out.write(StreamRecord::Start { round: 0, size_bytes: self.size_bytes })
+            .map_err(SendError::Send)?;
 
         let mut reader = ImageReader::new(&self.image, &self.path, self.size_bytes);
         while let Some(record) = reader.next(&self.dirty)? {

@@ -1,4 +1,5 @@
-//! The baseline: how a replica tells a sender what it already has. All numbers are little-endian `u64`s.
+//! The baseline: how a replica tells a sender what it already has. All numbers are little-endian
+//! `u64`s.
 //!
 //! ```text
 //! the sender's link, { start, end }...,                          0, 0    the blocks that have diverged
@@ -41,13 +42,21 @@ pub fn compared_bytes(baseline_bytes: usize) -> u64 {
     (baseline_bytes as u64 / 8 * BLOCK_BYTES) >> 20 << 20
 }
 
-pub(crate) fn write_diverged(out: &mut impl Write, link: LinkId, blocks: &BlockSet) -> io::Result<()> {
+pub(crate) fn write_diverged(
+    out: &mut impl Write,
+    link: LinkId,
+    blocks: &BlockSet,
+) -> io::Result<()> {
     write_words(out, [link.0])?;
     write_words(out, blocks.runs().flat_map(|run| [run.start, run.end]))?;
     write_words(out, END)
 }
 
-pub(crate) fn write_checksums(out: &mut impl Write, link: LinkId, path: &Path) -> Result<(), VolumeIoError> {
+pub(crate) fn write_checksums(
+    out: &mut impl Write,
+    link: LinkId,
+    path: &Path,
+) -> Result<(), VolumeIoError> {
     let unsent = || failed("send the checksums of", path);
     let (image, size_bytes) = open(path)?;
     drop_page_cache(&image, path, None)?;
@@ -73,7 +82,10 @@ fn write_words(out: &mut impl Write, words: impl IntoIterator<Item = u64>) -> io
 }
 
 impl<'a> BaselineReader<'a> {
-    pub(crate) fn start(stream: &'a mut dyn Read, path: &'a Path) -> Result<(LinkId, Self), VolumeIoError> {
+    pub(crate) fn start(
+        stream: &'a mut dyn Read,
+        path: &'a Path,
+    ) -> Result<(LinkId, Self), VolumeIoError> {
         let mut reader = Self { stream, path, run: 0..0 };
         Ok((LinkId(reader.word()?), reader))
     }
@@ -86,8 +98,8 @@ impl<'a> BaselineReader<'a> {
         Ok(blocks)
     }
 
-    /// Returns the blocks in which the replica may differ from `image`. That is read only as far as the
-    /// replica has data, and `on_read` sees it.
+    /// Returns the blocks in which the replica may differ from `image`. That is read only as far as
+    /// the replica has data, and `on_read` sees it.
     pub(crate) fn compare(
         mut self,
         image: &File,
@@ -170,7 +182,8 @@ impl BlockChecksum {
     fn matches(&self, record: StreamRecord<'_>, key: &ChecksumKey) -> bool {
         let StreamRecord::Data { offset, data } = record else { return false };
         let start = to_usize(self.offset - offset);
-        data.get(start..start + to_usize(BLOCK_BYTES)).is_some_and(|block| key.checksum(block) == self.sum)
+        data.get(start..start + to_usize(BLOCK_BYTES))
+            .is_some_and(|block| key.checksum(block) == self.sum)
     }
 }
 
@@ -181,7 +194,9 @@ mod tests {
     #[test]
     fn malformed_baselines_are_rejected() {
         let image = tempfile::tempfile().unwrap();
-        for runs in [&[][..], &[1, 4096, 7, 0, 0], &[4096, 4096, 0, 0], &[4096, 8192, 7, 0, 4096, 7, 0, 0]] {
+        for runs in
+            [&[][..], &[1, 4096, 7, 0, 0], &[4096, 4096, 0, 0], &[4096, 8192, 7, 0, 4096, 7, 0, 0]]
+        {
             let mut stream = Vec::new();
             write_words(&mut stream, [&[1, 2], runs].concat()).unwrap();
 

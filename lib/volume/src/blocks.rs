@@ -1,4 +1,5 @@
-//! A bitmap of the blocks of a volume's disk image. With one bit per block, a 1 TiB image takes 32 MiB.
+//! A bitmap of the blocks of a volume's disk image. With one bit per block, a 1 TiB image takes 32
+//! MiB.
 
 use std::ops::Range;
 
@@ -70,8 +71,8 @@ impl BlockSet {
         Self { words: words.iter().map(|word| u64::from_le_bytes(*word)).collect() }
     }
 
-    /// Returns the byte range of the first run of consecutive blocks in the set at or after the offset
-    /// `from`.
+    /// Returns the byte range of the first run of consecutive blocks in the set at or after the
+    /// offset `from`.
     pub(crate) fn next_run(&self, from: u64) -> Option<Range<u64>> {
         let start = self.find(from / BLOCK_BYTES, true)?;
         let end = self.find(start, false).unwrap_or(self.words.len() as u64 * WORD_BITS);
@@ -93,7 +94,8 @@ impl BlockSet {
         None
     }
 
-    /// Calls `change` with each bitmap word that overlaps `blocks`, and the mask of those blocks in the word.
+    /// Calls `change` with each bitmap word that overlaps `blocks`, and the mask of those blocks in
+    /// the word.
     fn change(&mut self, blocks: Range<u64>, change: impl Fn(&mut u64, u64)) {
         let mut at = blocks.start;
         while at < blocks.end {

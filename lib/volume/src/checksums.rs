@@ -2,8 +2,8 @@
 //!
 //! The size of a chunk depends on that of the image, which bounds their memory.
 //!
-//! Holes are distinct from zeroes, so a copy that has zeroes where the source has a hole differs from it. The
-//! checksum of a hole is zero.
+//! Holes are distinct from zeroes, so a copy that has zeroes where the source has a hole differs
+//! from it. The checksum of a hole is zero.
 
 use std::fs::File;
 use std::ops::Range;
@@ -16,24 +16,24 @@ use crate::error::VolumeIoError;
 use crate::image_reader::{ImageReader, drop_page_cache};
 use crate::stream::StreamRecord;
 
-/// Maximum number of chunks that a volume's disk image is divided into for checksumming. Their checksums take
-/// 2 MiB.
+/// Maximum number of chunks that a volume's disk image is divided into for checksumming. Their
+/// checksums take 2 MiB.
 const CHUNKS_MAX: u64 = 1 << 18;
 
-/// Placeholder checksum for a chunk of a disk image whose content is unknown. A real checksum is no more
-/// likely to equal it than any two checksums are to collide.
+/// Placeholder checksum for a chunk of a disk image whose content is unknown. A real checksum is no
+/// more likely to equal it than any two checksums are to collide.
 const UNKNOWN: u64 = u64::MAX;
 
-/// Per-chunk checksums of the receiver's copy of a volume, which the sender computes from the data it sends.
-/// They determine what to resend when block write tracking fails. A chunk that was only partly updated has no
-/// known checksum and is resent.
+/// Per-chunk checksums of the receiver's copy of a volume, which the sender computes from the data
+/// it sends. They determine what to resend when block write tracking fails. A chunk that was only
+/// partly updated has no known checksum and is resent.
 #[derive(Debug, Default)]
 pub(crate) struct SentChecksums {
     key: ChecksumKey,
     chunk_bytes: u64,
     sums: Vec<u64>,
-    /// The offset in the disk image at which the last sent record ended, and the running checksum of the
-    /// chunk it is in. Set only if that chunk was sent contiguously from its start.
+    /// The offset in the disk image at which the last sent record ended, and the running checksum
+    /// of the chunk it is in. Set only if that chunk was sent contiguously from its start.
     partial: Option<(u64, u64)>,
 }
 
@@ -61,8 +61,8 @@ impl SentChecksums {
         }
     }
 
-    /// Tracks, on the sending node, how a message of the volume stream changes the receiver's copy. Each
-    /// pass over the volume must start with [`StreamRecord::Start`].
+    /// Tracks, on the sending node, how a message of the volume stream changes the receiver's copy.
+    /// Each pass over the volume must start with [`StreamRecord::Start`].
     pub(crate) fn update(&mut self, record: StreamRecord<'_>) {
         match record {
             StreamRecord::Start { size_bytes, .. } => self.resize(size_bytes),
@@ -88,9 +88,11 @@ impl SentChecksums {
             let part_start = part * self.chunk_bytes;
             let part_end = (part + 1) * self.chunk_bytes;
             let end = range.end.min(part_end);
-            let continued = self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
+            let continued =
+                self.partial.filter(|(last_end, _)| *last_end == at).map(|(_, sum)| sum);
             let before = if at == part_start { Some(0) } else { continued };
-            let here = data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
+            let here =
+                data.map(|data| &data[to_usize(at - range.start)..to_usize(end - range.start)]);
             let sum = before.map(|sum| here.map_or(sum, |here| self.key.chain(sum, at, here)));
             self.sums[to_usize(part)] = sum.filter(|_| end == part_end).unwrap_or(UNKNOWN);
             self.partial = sum.map(|sum| (end, sum));
@@ -99,8 +101,8 @@ impl SentChecksums {
     }
 }
 
-/// Returns the size of the chunks in which a disk image of `size_bytes` is checksummed. It is a power of two,
-/// so that the boundaries of the stream's data records align with chunk boundaries.
+/// Returns the size of the chunks in which a disk image of `size_bytes` is checksummed. It is a
+/// power of two, so that the boundaries of the stream's data records align with chunk boundaries.
 fn chunk_bytes(size_bytes: u64) -> u64 {
     size_bytes.div_ceil(CHUNKS_MAX).next_power_of_two().max(BLOCK_BYTES)
 }
@@ -110,8 +112,8 @@ fn matching_chunks(one: &[u64], other: &[u64], part_bytes: u64) -> Vec<Range<u64
     pairs.map(|(at, _)| at * part_bytes..(at + 1) * part_bytes).collect()
 }
 
-/// Computes the checksum of each chunk of a volume's disk image, reading from disk rather than the page
-/// cache.
+/// Computes the checksum of each chunk of a volume's disk image, reading from disk rather than the
+/// page cache.
 fn checksum_chunks(
     image: &File,
     path: &Path,
@@ -179,7 +181,8 @@ mod tests {
             sent.sums = checksum_chunks(&image(content), path, SIZE, 4096, &sent.key).unwrap();
             let same = sent.matching_ranges(&image(&base), path, SIZE).unwrap();
             let differs = |at: &u64| !same.iter().any(|part| part.contains(at));
-            let found: Vec<_> = (0..SIZE / 4096).map(|block| block * 4096).filter(differs).collect();
+            let found: Vec<_> =
+                (0..SIZE / 4096).map(|block| block * 4096).filter(differs).collect();
             assert_eq!(found, expected, "{content:?}");
         }
     }

@@ -1,5 +1,5 @@
-//! A block device's I/O counters (the kernel's block/stat.rst). They are compared with a volume's tracked
-//! writes to detect any that were missed.
+//! A block device's I/O counters (the kernel's block/stat.rst). They are compared with a volume's
+//! tracked writes to detect any that were missed.
 
 use std::fs::{self, File};
 use std::io;
@@ -30,7 +30,8 @@ pub(crate) struct CounterReading {
 pub(crate) struct DeviceCounters(File);
 
 impl DeviceCounters {
-    /// Opens a block device's I/O counters in sysfs, and enables `iostats` if a udev rule has disabled it.
+    /// Opens a block device's I/O counters in sysfs, and enables `iostats` if a udev rule has
+    /// disabled it.
     pub(crate) fn open(device: u64) -> io::Result<Self> {
         let dir = format!("/sys/dev/block/{}:{}", major(device), minor(device));
         let switch = format!("{dir}/queue/iostats");
@@ -44,7 +45,8 @@ impl DeviceCounters {
         let mut bytes = [0; 512];
         let length = self.0.read_at(&mut bytes, 0)?;
         let text = String::from_utf8_lossy(&bytes[..length]);
-        parse(&text).ok_or_else(|| io::Error::other(format!("unexpected device statistics {text:?}")))
+        parse(&text)
+            .ok_or_else(|| io::Error::other(format!("unexpected device statistics {text:?}")))
     }
 }
 

@@ -12,8 +12,8 @@ use crate::stream::DATA_BYTES_MAX;
 /// A run of consecutive blocks that either all have data or are all holes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// Blocks with data. The range is split at every multiple of the volume stream's maximum record size, so
-    /// that checksums don't depend on where the data starts.
+    /// Blocks with data. The range is split at every multiple of the volume stream's maximum record
+    /// size, so that checksums don't depend on where the data starts.
     Data(Range<u64>),
     /// Blocks without data, of any length.
     Hole(Range<u64>),
@@ -34,10 +34,11 @@ impl Extent {
     }
 }
 
-/// Iterates over the extents (runs of data or holes) of a volume's sparse disk image, from start to end.
+/// Iterates over the extents (runs of data or holes) of a volume's sparse disk image, from start to
+/// end.
 ///
-/// The image may be written to concurrently. An extent may then be stale, but write tracking reports its
-/// blocks again.
+/// The image may be written to concurrently. An extent may then be stale, but write tracking
+/// reports its blocks again.
 #[derive(Debug)]
 pub(crate) struct Extents<'a> {
     image: &'a File,
@@ -55,7 +56,8 @@ impl<'a> Extents<'a> {
 
     /// Returns the disk image's next run of data or holes, considering only the blocks in `blocks`.
     pub(crate) fn next(&mut self, blocks: &BlockSet) -> rustix::io::Result<Option<Extent>> {
-        let Some(run) = blocks.next_run(self.offset).filter(|run| run.start < self.size_bytes) else {
+        let Some(run) = blocks.next_run(self.offset).filter(|run| run.start < self.size_bytes)
+        else {
             return Ok(None);
         };
         let run = run.start..run.end.min(self.size_bytes);
@@ -67,8 +69,8 @@ impl<'a> Extents<'a> {
         Ok(Some(extent))
     }
 
-    /// Returns the first data region at or after `from` in the sparse disk image, or an empty range at the
-    /// end of the image if there is none.
+    /// Returns the first data region at or after `from` in the sparse disk image, or an empty range
+    /// at the end of the image if there is none.
     pub(crate) fn find_content(&self, from: u64) -> rustix::io::Result<Range<u64>> {
         let start = match seek(self.image, SeekFrom::Data(from)) {
             Err(Errno::NXIO) => return Ok(self.size_bytes..self.size_bytes),
@@ -84,8 +86,8 @@ impl<'a> Extents<'a> {
     }
 }
 
-/// Returns the leading part of the byte range `run` that is either all data or all hole. `content` is the
-/// file's next data region, and must not end before `run` starts.
+/// Returns the leading part of the byte range `run` that is either all data or all hole. `content`
+/// is the file's next data region, and must not end before `run` starts.
 fn first_extent(run: Range<u64>, content: &Range<u64>) -> Extent {
     if run.start < content.start {
         Extent::Hole(run.start..run.end.min(content.start))

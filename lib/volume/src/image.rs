@@ -7,7 +7,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, RenameFlags, chmodat, openat, renameat_with, unlinkat};
+use rustix::fs::{
+    AtFlags, CWD, Mode, OFlags, RenameFlags, chmodat, openat, renameat_with, unlinkat,
+};
 use rustix::io::Errno;
 use thiserror::Error;
 
@@ -20,8 +22,8 @@ use crate::sys;
 /// Minimum volume size, at which the ext4 journal still leaves space for files.
 pub const SIZE_BYTES_MIN: u64 = 16 << 20;
 
-/// The ext4 features of a volume. They are listed explicitly because volumes migrate between nodes with
-/// different mke2fs defaults and different kernel support.
+/// The ext4 features of a volume. They are listed explicitly because volumes migrate between nodes
+/// with different mke2fs defaults and different kernel support.
 const FEATURES: &str = "none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,\
      large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
 
@@ -61,7 +63,8 @@ pub enum GrowError {
     },
     /// The kernel rejected the online resize with `EPERM`.
     #[error(
-        "failed to resize the file system in {image}: online resize requires CAP_SYS_RESOURCE and a file system without errors"
+        "failed to resize the file system in {image}: online resize requires CAP_SYS_RESOURCE and \
+         a file system without errors"
     )]
     Refused { image: PathBuf },
     /// `e2fsck` or `resize2fs` exited with an error.
@@ -81,9 +84,9 @@ pub enum GrowError {
     Failed(#[from] VolumeIoError),
 }
 
-/// Creates the disk image of an empty volume whose root directory is world-writable. The size is rounded up
-/// to whole 4 KiB blocks. A crash leaves either a complete image or none, and possibly a file `IMAGE.new`,
-/// which the next attempt replaces.
+/// Creates the disk image of an empty volume whose root directory is world-writable. The size is
+/// rounded up to whole 4 KiB blocks. A crash leaves either a complete image or none, and possibly a
+/// file `IMAGE.new`, which the next attempt replaces.
 ///
 /// # Errors
 /// Fails if the image already exists, the size is too small, mke2fs is missing, or on I/O errors.
@@ -109,12 +112,12 @@ pub fn create(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     Ok(sync_parent(image)?)
 }
 
-/// Checks that an untrusted disk image has an ext4 superblock without multi-mount protection. This doesn't
-/// validate the file system; only `e2fsck` does.
+/// Checks that an untrusted disk image has an ext4 superblock without multi-mount protection. This
+/// doesn't validate the file system; only `e2fsck` does.
 pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
-    // The superblock starts at byte 1024, with the magic number at 0x38 and the incompatible features at 0x60
-    // (Linux: Documentation/filesystems/ext4/super.rst). With feature 0x100 (MMP), the image decides how long
-    // mounting blocks.
+    // The superblock starts at byte 1024, with the magic number at 0x38 and the incompatible
+    // features at 0x60 (Linux: Documentation/filesystems/ext4/super.rst). With feature 0x100 (MMP),
+    // the image decides how long mounting blocks.
     let mut superblock = [0; 0x64];
     let file = File::open(image).map_err(failed("open", image))?;
     match file.read_exact_at(&mut superblock, 1024) {
@@ -128,8 +131,9 @@ pub fn is_volume(image: &Path) -> Result<bool, VolumeIoError> {
 
 /// Reads a volume's usage from its superblock, as of the last unmount or freeze.
 pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
-    // The offsets are those of `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`, `s_free_inodes_count` and
-    // `s_overhead_clusters` (Linux: Documentation/filesystems/ext4/super.rst).
+    // The offsets are those of `s_inodes_count`, `s_blocks_count`, `s_free_blocks_count`,
+    // `s_free_inodes_count` and `s_overhead_clusters` (Linux:
+    // Documentation/filesystems/ext4/super.rst).
     let mut superblock = [0; 1024];
     let file = File::open(image).map_err(failed("open", image))?;
     file.read_exact_at(&mut superblock, 1024).map_err(failed("read", image))?;
@@ -148,8 +152,8 @@ pub fn usage_at_rest(image: &Path) -> Result<FilesystemUsage, VolumeIoError> {
     })
 }
 
-/// Grows a volume, even while it is mounted and being written to. Blocks while the volume is frozen. The size
-/// is rounded up to whole 4 KiB blocks. If the call is interrupted, repeat it.
+/// Grows a volume, even while it is mounted and being written to. Blocks while the volume is
+/// frozen. The size is rounded up to whole 4 KiB blocks. If the call is interrupted, repeat it.
 ///
 /// # Errors
 /// Fails if the volume is already larger, or the kernel rejects the online resize.
@@ -165,7 +169,8 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     device.refresh_capacity()?;
     let resized = resize_mounted(&device, image, size_bytes);
     if resized.is_err() {
-        // The file system is unchanged, so restore the image's length, which defines the volume's size.
+        // The file system is unchanged, so restore the image's length, which defines the volume's
+        // size.
         file.set_len(present).map_err(failed("truncate", image))?;
         device.refresh_capacity()?;
     }
@@ -173,7 +178,8 @@ pub fn grow(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
 }
 
 fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<(), GrowError> {
-    // If the volume is mounted, this is one more mount of the same file system, which keeps its options.
+    // If the volume is mounted, this is one more mount of the same file system, which keeps its
+    // options.
     let volume = mount_detached(device, image, Provisioning::Thin)?;
     let root = openat(&volume, ".", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let root = File::from(root.map_err(failed("open the root directory of", image))?);
@@ -183,8 +189,8 @@ fn resize_mounted(device: &LoopDevice, image: &Path, size_bytes: u64) -> Result<
     }
 }
 
-/// Grows an unmounted volume. This works on every kernel but is slower, because the whole file system is
-/// checked first.
+/// Grows an unmounted volume. This works on every kernel but is slower, because the whole file
+/// system is checked first.
 ///
 /// # Errors
 /// Fails if the file system is corrupt, or on I/O errors. The volume is then unchanged.
@@ -193,10 +199,11 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     let file = OpenOptions::new().write(true).open(image).map_err(failed("open", image))?;
     let present = file.metadata().map_err(failed("stat", image))?.len();
     file.set_len(size_bytes).map_err(failed("extend", image))?;
-    // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is free. So
-    // repair only if a read-only check finds errors; exit code 1 means they were fixed. resize2fs needs `-f`
-    // because a read-only check isn't recorded.
-    let checked = run("e2fsck", &["-f", "-n"], image, 0).or_else(|_| run("e2fsck", &["-f", "-p"], image, 1));
+    // In repair mode e2fsck insists on creating `lost+found`, and fails if no inode or block is
+    // free. So repair only if a read-only check finds errors; exit code 1 means they were fixed.
+    // resize2fs needs `-f` because a read-only check isn't recorded.
+    let checked =
+        run("e2fsck", &["-f", "-n"], image, 0).or_else(|_| run("e2fsck", &["-f", "-p"], image, 1));
     let done = checked.and_then(|()| run("resize2fs", &["-f"], image, 0));
     if done.is_err() {
         file.set_len(present).map_err(failed("truncate", image))?;
@@ -206,20 +213,29 @@ pub fn grow_unmounted(image: &Path, size_bytes: u64) -> Result<(), GrowError> {
     Ok(remove_lost_and_found(&mount_detached(&device, image, Provisioning::Thin)?, image)?)
 }
 
-fn run(program: &'static str, arguments: &[&str], image: &Path, max_exit_code: i32) -> Result<(), GrowError> {
+fn run(
+    program: &'static str,
+    arguments: &[&str],
+    image: &Path,
+    max_exit_code: i32,
+) -> Result<(), GrowError> {
     let output = Command::new(program).args(arguments).arg(image).output();
     let output = output.map_err(failed("run e2fsprogs on", image))?;
     if output.status.code().is_some_and(|code| code <= max_exit_code) {
         return Ok(());
     }
-    let message = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
+    let message =
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned();
     Err(GrowError::Tool { program, image: image.to_owned(), message })
 }
 
-/// Creates an empty sparse file that only root can read, replacing any leftover from an earlier attempt.
+/// Creates an empty sparse file that only root can read, replacing any leftover from an earlier
+/// attempt.
 pub(crate) fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, VolumeIoError> {
     match fs::remove_file(path) {
-        Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed("replace", path)(cause)),
+        Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
+            return Err(failed("replace", path)(cause));
+        }
         Ok(()) | Err(_) => {}
     }
     let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
@@ -228,12 +244,22 @@ pub(crate) fn create_sparse_file(path: &Path, size_bytes: u64) -> Result<File, V
     Ok(file)
 }
 
-/// Formats a volume's disk image as ext4. A sparse file reads as zeroes, so nothing needs to be zeroed.
+/// Formats a volume's disk image as ext4. A sparse file reads as zeroes, so nothing needs to be
+/// zeroed.
 fn format_ext4(image: &Path, size_bytes: u64) -> Result<(), CreateError> {
     let journal = format!("size={}", journal_mib(size_bytes));
     mke2fs(
         image,
-        &["-i", "16384", "-O", FEATURES, "-E", "lazy_itable_init=1,lazy_journal_init=1", "-J", &journal],
+        &[
+            "-i",
+            "16384",
+            "-O",
+            FEATURES,
+            "-E",
+            "lazy_itable_init=1,lazy_journal_init=1",
+            "-J",
+            &journal,
+        ],
     )
 }
 
@@ -254,19 +280,23 @@ pub(crate) fn mke2fs(image: &Path, arguments: &[&str]) -> Result<(), CreateError
     }
 
     // The first line is a warning about the pretended mount.
-    let message =
-        String::from_utf8_lossy(&output.stderr).trim().lines().last().unwrap_or_default().to_owned();
+    let message = String::from_utf8_lossy(&output.stderr)
+        .trim()
+        .lines()
+        .last()
+        .unwrap_or_default()
+        .to_owned();
     Err(CreateError::Mke2fs { image: image.to_owned(), message })
 }
 
-/// Returns the ext4 journal size for a volume, in MiB. It is kept small, because the whole journal is
-/// eventually written, so all of it is copied in a migration.
+/// Returns the ext4 journal size for a volume, in MiB. It is kept small, because the whole journal
+/// is eventually written, so all of it is copied in a migration.
 fn journal_mib(size_bytes: u64) -> u64 {
     (size_bytes >> 25).clamp(4, 64)
 }
 
-/// Removes `lost+found` unless e2fsck has put files there. Databases require an empty data directory, and
-/// MySQL treats every subdirectory as a database.
+/// Removes `lost+found` unless e2fsck has put files there. Databases require an empty data
+/// directory, and MySQL treats every subdirectory as a database.
 pub(crate) fn remove_lost_and_found(root: &impl AsFd, image: &Path) -> Result<(), VolumeIoError> {
     match unlinkat(root, "lost+found", AtFlags::REMOVEDIR) {
         Err(Errno::NOENT | Errno::NOTEMPTY) => Ok(()),
@@ -286,6 +316,7 @@ fn make_root_writable(image: &Path) -> Result<(), CreateError> {
 
 /// Syncs the parent directory of `path`, which makes the file's creation or rename durable.
 pub fn sync_parent(path: &Path) -> Result<(), VolumeIoError> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let parent =
+        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(parent).and_then(|parent| parent.sync_all()).map_err(failed("sync", parent))
 }

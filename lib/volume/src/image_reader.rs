@@ -1,4 +1,5 @@
-//! Reads the blocks of a volume's disk image sequentially, as data and hole records to send to another node.
+//! Reads the blocks of a volume's disk image sequentially, as data and hole records to send to
+//! another node.
 //!
 //! The reader uses readahead and keeps its page cache footprint small.
 
@@ -15,8 +16,8 @@ use crate::error::{VolumeIoError, failed};
 use crate::extents::{Extent, Extents};
 use crate::stream::{DATA_BYTES_MAX, StreamRecord};
 
-/// Number of extents to read ahead. Without readahead, many small extents would each wait for the disk in
-/// turn.
+/// Number of extents to read ahead. Without readahead, many small extents would each wait for the
+/// disk in turn.
 const READAHEAD_EXTENTS: usize = 64;
 
 /// Limits the readahead of large extents, behind which the task's own I/O would queue up.
@@ -41,7 +42,15 @@ impl<'a> ImageReader<'a> {
     pub(crate) fn new(image: &'a File, path: &'a Path, size_bytes: u64) -> Self {
         let extents = Extents::new(image, size_bytes);
         let ahead = VecDeque::new();
-        Self { image, path, extents, ahead, offset: 0, cached: 0, buffer: vec![0; to_usize(DATA_BYTES_MAX)] }
+        Self {
+            image,
+            path,
+            extents,
+            ahead,
+            offset: 0,
+            cached: 0,
+            buffer: vec![0; to_usize(DATA_BYTES_MAX)],
+        }
     }
 
     /// Returns the offset up to which the volume's disk image has been read.
@@ -49,9 +58,12 @@ impl<'a> ImageReader<'a> {
         self.offset
     }
 
-    /// Reads the disk image's next consecutive blocks that are in `blocks`, as a data or hole record. Between
-    /// calls, `blocks` may change only at offsets below [`Self::offset`].
-    pub(crate) fn next(&mut self, blocks: &BlockSet) -> Result<Option<StreamRecord<'_>>, VolumeIoError> {
+    /// Reads the disk image's next consecutive blocks that are in `blocks`, as a data or hole
+    /// record. Between calls, `blocks` may change only at offsets below [`Self::offset`].
+    pub(crate) fn next(
+        &mut self,
+        blocks: &BlockSet,
+    ) -> Result<Option<StreamRecord<'_>>, VolumeIoError> {
         if self.cached > CACHED_BYTES_MAX {
             drop_page_cache(self.image, self.path, NonZeroU64::new(self.offset))?;
             self.cached = 0;
@@ -76,7 +88,8 @@ impl<'a> ImageReader<'a> {
     fn read_ahead(&mut self, blocks: &BlockSet) -> Result<(), VolumeIoError> {
         while self.ahead.len() < READAHEAD_EXTENTS
             && self.ahead.iter().map(Extent::data_bytes).sum::<u64>() < READAHEAD_BYTES
-            && let Some(extent) = self.extents.next(blocks).map_err(failed("find holes in", self.path))?
+            && let Some(extent) =
+                self.extents.next(blocks).map_err(failed("find holes in", self.path))?
         {
             // To fadvise, a length of zero would mean the rest of the file.
             if let Some(length) = NonZeroU64::new(extent.data_bytes()) {
@@ -96,8 +109,8 @@ pub(crate) fn open(path: &Path) -> Result<(File, u64), VolumeIoError> {
     Ok((file, size_bytes))
 }
 
-/// Drops a disk image's pages from the page cache, up to the offset `end` or entirely. Dirty pages stay, and
-/// the kernel starts writing them back.
+/// Drops a disk image's pages from the page cache, up to the offset `end` or entirely. Dirty pages
+/// stay, and the kernel starts writing them back.
 pub(crate) fn drop_page_cache(
     image: &File,
     path: &Path,

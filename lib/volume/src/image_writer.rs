@@ -27,7 +27,8 @@ pub(crate) struct ImageWriter {
 impl ImageWriter {
     /// Creates an empty disk image for a volume. Fails if the file already exists.
     pub(crate) fn create(path: &Path) -> Result<Self, VolumeIoError> {
-        let open = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
+        let open =
+            OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
         Ok(Self::new(path, open.map_err(failed("create", path))?, 0))
     }
 
@@ -81,7 +82,8 @@ impl ImageWriter {
             self.cached += data.len() as u64;
         } else if let StreamRecord::Hole { offset, bytes } = record {
             let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            fallocate(&self.image, mode, offset, bytes).map_err(failed("punch a hole in", &self.path))?;
+            fallocate(&self.image, mode, offset, bytes)
+                .map_err(failed("punch a hole in", &self.path))?;
         }
         if self.cached > CACHED_BYTES_MAX {
             self.write_back()?;
@@ -101,7 +103,8 @@ impl ImageWriter {
         self.image.sync_data().map_err(failed("sync", &self.path))
     }
 
-    /// Starts writeback of the disk image's dirty pages and drops its clean ones from the page cache.
+    /// Starts writeback of the disk image's dirty pages and drops its clean ones from the page
+    /// cache.
     pub(crate) fn write_back(&mut self) -> Result<(), VolumeIoError> {
         self.cached = 0;
         drop_page_cache(&self.image, &self.path, None)

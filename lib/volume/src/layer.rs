@@ -1,8 +1,8 @@
-//! The ext4 file systems that hold the layers of a container's root: one for each layer of an image,
-//! and one for each container's writable layer.
+//! The ext4 file systems that hold the layers of a container's root: one for each layer of an
+//! image, and one for each container's writable layer.
 //!
-//! A file system of its own makes a layer's inode numbers independent of the node. Each new file gets
-//! the lowest free number, whatever the size of the file system and the version of mke2fs, so
+//! A file system of its own makes a layer's inode numbers independent of the node. Each new file
+//! gets the lowest free number, whatever the size of the file system and the version of mke2fs, so
 //! unpacking the same archive gives the same numbers everywhere.
 
 use std::fs::{self, File};
@@ -39,15 +39,15 @@ const JOURNAL: &str = "size=4,location=0";
 /// Space for the journal, and for the metadata that doesn't grow with the capacity.
 const OVERHEAD_BYTES: u64 = 16 << 20;
 
-/// Each layer of an image counts its inodes from a number between this and twice this. overlayfs puts
-/// the layer into the upper half of `st_ino`, but CRIU compares only the lower half.
+/// Each layer of an image counts its inodes from a number between this and twice this. overlayfs
+/// puts the layer into the upper half of `st_ino`, but CRIU compares only the lower half.
 const IMAGE_INODE_MIN: u64 = 1 << 22;
 
 /// Keeps the image within 32-bit block and inode numbers.
 const CAPACITY_BYTES_MAX: u64 = 8 << 40;
 
-/// How much of a writable layer is allocated in advance, for its journal, first inode table and first
-/// files. A container with few files then doesn't notice if the node's disk fills up.
+/// How much of a writable layer is allocated in advance, for its journal, first inode table and
+/// first files. A container with few files then doesn't notice if the node's disk fills up.
 const PREALLOCATED_BYTES_MIN: u64 = 8 << 20;
 const PREALLOCATED_BYTES_MAX: u64 = 32 << 20;
 
@@ -71,7 +71,8 @@ impl LayerDisk {
     /// Returns the existing layer whose mount point is `files`.
     #[must_use]
     pub fn with_files(files: &Path) -> Option<Self> {
-        Some(Self::at(files.parent()?)).filter(|layer| layer.files() == files && layer.image().exists())
+        Some(Self::at(files.parent()?))
+            .filter(|layer| layer.files() == files && layer.image().exists())
     }
 
     /// Returns the path of the disk image.
@@ -86,8 +87,8 @@ impl LayerDisk {
         self.dir.join("files")
     }
 
-    /// Creates and mounts an empty layer of a container image. overlayfs refers to the layer by `id`,
-    /// which must be the same on all nodes.
+    /// Creates and mounts an empty layer of a container image. overlayfs refers to the layer by
+    /// `id`, which must be the same on all nodes.
     ///
     /// # Errors
     /// Fails if mke2fs, loop devices or ext4 are missing, or on I/O errors.
@@ -97,7 +98,8 @@ impl LayerDisk {
 
         let skipped_bytes = 2 * IMAGE_INODE_MIN * BLOCK_BYTES;
         self.format(capacity_bytes.saturating_add(skipped_bytes), &["-i", "4096", "-U", &uuid])?;
-        // `seal` makes the layer durable, so the journal needn't flush the disk for each transaction.
+        // `seal` makes the layer durable, so the journal needn't flush the disk for each
+        // transaction.
         self.mount_new("nobarrier")?;
 
         self.limit(capacity_bytes.max(BLOCK_BYTES))?;
@@ -105,7 +107,8 @@ impl LayerDisk {
         Ok(self.number_from(IMAGE_INODE_MIN + offset)?)
     }
 
-    /// Creates and mounts an empty writable layer with somewhat more than `capacity_bytes` of space.
+    /// Creates and mounts an empty writable layer with somewhat more than `capacity_bytes` of
+    /// space.
     ///
     /// # Errors
     /// As for [`Self::create_for_image`].
@@ -158,7 +161,8 @@ impl LayerDisk {
     /// Makes writes fail with `ENOSPC` once the layer holds `limit_bytes`.
     pub fn limit(&self, limit_bytes: u64) -> Result<(), MountError> {
         let sizes = statvfs(self.files()).map_err(failed("query the size of", &self.dir))?;
-        let excess = sizes.f_blocks.saturating_sub(limit_bytes.min(CAPACITY_BYTES_MAX) / BLOCK_BYTES);
+        let excess =
+            sizes.f_blocks.saturating_sub(limit_bytes.min(CAPACITY_BYTES_MAX) / BLOCK_BYTES);
         self.set("reserved_clusters", excess)
     }
 
@@ -167,7 +171,8 @@ impl LayerDisk {
         Ok(usage(&self.image(), &self.files())?.used_bytes)
     }
 
-    /// Estimates how much of the node's disk the layer's files will take once they are written back.
+    /// Estimates how much of the node's disk the layer's files will take once they are written
+    /// back.
     pub fn unwritten_bytes(&self) -> Result<u64, MountError> {
         let usage = usage(&self.image(), &self.files())?;
         Ok(usage.used_bytes.saturating_sub(usage.disk_bytes))
@@ -198,12 +203,13 @@ impl LayerDisk {
         has_errors(&self.files())
     }
 
-    /// A node's writable layers all have one capacity, so the first is the template for the others. They share
-    /// its UUID, by which nothing refers to them.
+    /// A node's writable layers all have one capacity, so the first is the template for the others.
+    /// They share its UUID, by which nothing refers to them.
     fn format_writable(&self, capacity_bytes: u64) -> Result<(), CreateError> {
         static FIRST: OnceLock<(u64, ImageTemplate)> = OnceLock::new();
 
-        if let Some((_, template)) = FIRST.get().filter(|(capacity, _)| *capacity == capacity_bytes) {
+        if let Some((_, template)) = FIRST.get().filter(|(capacity, _)| *capacity == capacity_bytes)
+        {
             return Ok(template.write(&self.image())?);
         }
         self.format(capacity_bytes, &["-i", "16384"])?;
@@ -286,8 +292,9 @@ impl LayerDisk {
 /// Whether the ext4 at a mount point has had an error, after which it takes no writes.
 pub fn has_errors(mount_point: &Path) -> Result<bool, MountError> {
     let (_, device) = open_volume(mount_point)?;
-    let counter =
-        ext4_settings(device).map_err(failed("find the device of", mount_point))?.join("errors_count");
+    let counter = ext4_settings(device)
+        .map_err(failed("find the device of", mount_point))?
+        .join("errors_count");
     let errors = fs::read_to_string(&counter).map_err(failed("read", &counter))?;
     Ok(errors.trim() != "0")
 }

@@ -1,29 +1,32 @@
-//! Container volumes: dedicated file systems that can be copied to another node while they are being written
-//! to.
+//! Container volumes: dedicated file systems that can be copied to another node while they are
+//! being written to.
 //!
-//! A volume is an ext4 file system in an *image*, a sparse file on the node's disk that is mounted through a
-//! loop device. This crate creates, mounts and grows volumes, and copies them between nodes. It knows nothing
-//! about containers or clusters. It requires root, Linux 6.1 and e2fsprogs, and all of its functions block.
-//! The layers of a container's root are such images too ([`LayerDisk`]).
+//! A volume is an ext4 file system in an *image*, a sparse file on the node's disk that is mounted
+//! through a loop device. This crate creates, mounts and grows volumes, and copies them between
+//! nodes. It knows nothing about containers or clusters. It requires root, Linux 6.1 and e2fsprogs,
+//! and all of its functions block. The layers of a container's root are such images too
+//! ([`LayerDisk`]).
 //!
-//! A volume is copied at the block level, into a replica. The first round sends what the replica lacks, and
-//! each later one the blocks that the kernel reports as written since. The remainder is sent while the volume is
-//! frozen, which completes a crash-consistent snapshot. After any failure, the replica holds the last one.
+//! A volume is copied at the block level, into a replica. The first round sends what the replica
+//! lacks, and each later one the blocks that the kernel reports as written since. The remainder is
+//! sent while the volume is frozen, which completes a crash-consistent snapshot. After any failure,
+//! the replica holds the last one.
 //!
 //! ```text
 //! sender:  link ------------> resync -> { send_while, ... -> freeze -> send_final -----------> confirm } ...
 //! replica:      start_resync         -> { receive, ...                 receive    -> commit            } ...
 //! ```
 //!
-//! A migration sends one such snapshot of a frozen container, and swaps the roles ([`LocalReplica::promote`],
-//! [`BlockSender::demote`]). On failure, drop [`VolumeFreezeGuard`] first, because it blocks all writers.
+//! A migration sends one such snapshot of a frozen container, and swaps the roles
+//! ([`LocalReplica::promote`], [`BlockSender::demote`]). On failure, drop [`VolumeFreezeGuard`]
+//! first, because it blocks all writers.
 //!
-//! Every round checks the tracked writes against the device's counters. If they differ, it compares checksums instead
-//! ([`BlockSender::on_gap`]).
+//! Every round checks the tracked writes against the device's counters. If they differ, it compares
+//! checksums instead ([`BlockSender::on_gap`]).
 //!
-//! [`BlockReceiver`] and [`LocalReplica`] check that a stream is intact and within its limits. They don't validate the
-//! file system in it, which the target's kernel later mounts. Accept volumes only from nodes that are trusted
-//! to run code as root on this one.
+//! [`BlockReceiver`] and [`LocalReplica`] check that a stream is intact and within its limits. They
+//! don't validate the file system in it, which the target's kernel later mounts. Accept volumes
+//! only from nodes that are trusted to run code as root on this one.
 
 mod at_rest;
 mod baseline;
@@ -65,8 +68,8 @@ pub use layer::has_errors;
 pub use link::{LinkId, ReplicaLink};
 pub use loop_device::{AttachError, CHOSEN_MINORS, LoopDevice};
 pub use mount::{
-    FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount, mount_device,
-    sync, thaw, unmount, usage,
+    FilesystemUsage, LOOP_MAJOR, MountError, Provisioning, VolumeFreezeGuard, freeze, mount,
+    mount_device, sync, thaw, unmount, usage,
 };
 pub use page_cache::{CachedFiles, list_cached, read_into_cache};
 pub use reclaim::reclaim_gradually;

@@ -1,9 +1,9 @@
 //! Links, by which two copies of a volume find their differences without reading them.
 //!
-//! A sender and a replica that have compared checksums agree on a random [`LinkId`]. From then on, each
-//! keeps a set of blocks, and **the copies are equal outside of these two sets**. That still holds after a
-//! broken connection, an aborted migration, or a swap of their roles. Whoever can't vouch for its set
-//! forgets the ID. Links exist only in memory.
+//! A sender and a replica that have compared checksums agree on a random [`LinkId`]. From then on,
+//! each keeps a set of blocks, and **the copies are equal outside of these two sets**. That still
+//! holds after a broken connection, an aborted migration, or a swap of their roles. Whoever can't
+//! vouch for its set forgets the ID. Links exist only in memory.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::os::unix::fs::MetadataExt as _;

@@ -1,15 +1,16 @@
 //! Loop devices, which expose volumes' disk images as block devices.
 //!
-//! An image must never be attached to two loop devices: two file systems would write to it, each with its own
-//! view of the free blocks. So an existing device is reused, and the image is locked during the lookup.
+//! An image must never be attached to two loop devices: two file systems would write to it, each
+//! with its own view of the free blocks. So an existing device is reused, and the image is locked
+//! during the lookup.
 //!
-//! Loop devices are shared by all containers and processes of a machine. A device that was just free may be
-//! taken by the time it is used, and a container's `/dev` may lack the nodes of devices created after it
-//! started.
+//! Loop devices are shared by all containers and processes of a machine. A device that was just
+//! free may be taken by the time it is used, and a container's `/dev` may lack the nodes of devices
+//! created after it started.
 //!
-//! A file's `st_dev` is its loop device's number, so a volume must get the same device on every node.
-//! Such devices have numbers in [`CHOSEN_MINORS`], and exist only while they are used: the kernel
-//! would give a free one to anybody.
+//! A file's `st_dev` is its loop device's number, so a volume must get the same device on every
+//! node. Such devices have numbers in [`CHOSEN_MINORS`], and exist only while they are used: the
+//! kernel would give a free one to anybody.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -34,18 +35,22 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Device number of `/dev/loop-control` (the kernel's devices.txt).
 const CONTROL_NUMBER: (u32, u32) = (10, 237);
 
-/// Maximum number of attempts to attach a loop device. Another process can take the free device first.
+/// Maximum number of attempts to attach a loop device. Another process can take the free device
+/// first.
 const ATTACH_ATTEMPTS: usize = 100;
 
 /// An error while attaching a volume's disk image to a loop device.
 #[derive(Debug, Error)]
 pub enum AttachError {
     /// The kernel has no loop device support, or `/dev/loop-control` is inaccessible.
-    #[error("loop devices are unavailable; run `modprobe loop`, or allow access to /dev/loop-control")]
+    #[error(
+        "loop devices are unavailable; run `modprobe loop`, or allow access to /dev/loop-control"
+    )]
     NoLoopDevices(#[source] io::Error),
     /// Other processes took the free loop device on every attempt.
     #[error(
-        "failed to claim a free loop device in {ATTACH_ATTEMPTS} attempts because other processes took them first; try again"
+        "failed to claim a free loop device in {ATTACH_ATTEMPTS} attempts because other processes \
+         took them first; try again"
     )]
     Contended,
     /// The wanted loop device has another backing file.
@@ -56,7 +61,8 @@ pub enum AttachError {
     Failed(#[from] VolumeIoError),
 }
 
-/// A loop device backed by a volume's disk image. It stays attached as long as this value or a mount uses it.
+/// A loop device backed by a volume's disk image. It stays attached as long as this value or a
+/// mount uses it.
 #[derive(Debug)]
 pub struct LoopDevice {
     file: File,
@@ -75,8 +81,9 @@ impl LoopDevice {
         }
     }
 
-    /// Attaches `image`, which may still be empty, to the loop device with the minor number `wanted`.
-    /// If the image stays attached to another device, that one is returned: see [`Self::minor`].
+    /// Attaches `image`, which may still be empty, to the loop device with the minor number
+    /// `wanted`. If the image stays attached to another device, that one is returned: see
+    /// [`Self::minor`].
     ///
     /// # Errors
     /// Fails with [`AttachError::Taken`] if the device doesn't become free within a second.
@@ -125,8 +132,8 @@ impl LoopDevice {
     pub fn find(image: &Path) -> Result<Option<Self>, VolumeIoError> {
         let wanted = fs::metadata(image).map_err(failed("stat", image))?;
         for index in device_indexes()?.into_iter().filter(|index| Self::is_taken(*index)) {
-            // Open read-only: some devices are read-only, and udev probes every device that was opened for
-            // writing.
+            // Open read-only: some devices are read-only, and udev probes every device that was
+            // opened for writing.
             let Some(device) = Self::open(index, OpenOptions::new().read(true))? else { continue };
             // Query the open device, which can no longer be detached.
             match sys::loop_info(&device.file) {
@@ -137,7 +144,9 @@ impl LoopDevice {
                 // The device was detached before it was opened.
                 Err(Errno::NXIO) => {}
                 // The kernel stats the backing file, which has just worked for the wanted one.
-                Err(Errno::IO | Errno::STALE | Errno::NOTCONN | Errno::HOSTDOWN | Errno::TIMEDOUT) => {}
+                Err(
+                    Errno::IO | Errno::STALE | Errno::NOTCONN | Errno::HOSTDOWN | Errno::TIMEDOUT,
+                ) => {}
                 Err(cause) => return Err(failed("query the backing file of", &device.path)(cause)),
             }
         }
@@ -149,8 +158,8 @@ impl LoopDevice {
         let control = open_control()?;
 
         for _ in 0..ATTACH_ATTEMPTS {
-            let index =
-                sys::free_loop_device(&control).map_err(|cause| AttachError::NoLoopDevices(cause.into()))?;
+            let index = sys::free_loop_device(&control)
+                .map_err(|cause| AttachError::NoLoopDevices(cause.into()))?;
             if CHOSEN_MINORS.contains(&index) {
                 // The volume that had this device may come back.
                 Self::remove_unused();
@@ -204,7 +213,8 @@ impl LoopDevice {
         File::options().read(true).custom_flags(libc::O_EXCL).open(&self.path).is_ok()
     }
 
-    /// Forgets what has been read from the device, for example by udev. The image may have changed since.
+    /// Forgets what has been read from the device, for example by udev. The image may have changed
+    /// since.
     pub(crate) fn drop_cache(&self) -> Result<(), VolumeIoError> {
         sys::flush_buffers(&self.file).map_err(failed("drop the cache of", &self.path))
     }
@@ -219,11 +229,12 @@ impl LoopDevice {
 pub(crate) fn attachment(device: u64) -> Result<u64, VolumeIoError> {
     let path = PathBuf::from(format!("/sys/dev/block/{}:{}/diskseq", major(device), minor(device)));
     let text = fs::read_to_string(&path);
-    text.and_then(|text| text.trim().parse().map_err(io::Error::other)).map_err(failed("read", &path))
+    text.and_then(|text| text.trim().parse().map_err(io::Error::other))
+        .map_err(failed("read", &path))
 }
 
-/// Locks an image through a descriptor of its own: a loop device keeps the one that it is given, and
-/// would keep that one's lock.
+/// Locks an image through a descriptor of its own: a loop device keeps the one that it is given,
+/// and would keep that one's lock.
 fn lock(image: &Path) -> Result<File, VolumeIoError> {
     let file = File::open(image).map_err(failed("open", image))?;
     flock(&file, FlockOperation::LockExclusive).map_err(failed("lock", image))?;
@@ -264,7 +275,11 @@ fn open_node(name: &str, (major, minor): (u32, u32), options: &OpenOptions) -> i
     let open = || options.open(&path);
     match open() {
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
-            let kind = if name == "loop-control" { FileType::CharacterDevice } else { FileType::BlockDevice };
+            let kind = if name == "loop-control" {
+                FileType::CharacterDevice
+            } else {
+                FileType::BlockDevice
+            };
             match mknodat(CWD, &path, kind, Mode::RUSR | Mode::WUSR, makedev(major, minor)) {
                 Ok(()) | Err(Errno::EXIST) => open(),
                 Err(cause) => Err(cause.into()),

@@ -1,11 +1,11 @@
 //! Mounting, unmounting, syncing and freezing volumes.
 //!
-//! File systems are first mounted detached (`fsopen`, `fsmount`): the mount is not part of any directory tree
-//! and lasts only while its descriptor is open. That is enough to access its files, and `move_mount` then
-//! attaches it to a directory.
+//! File systems are first mounted detached (`fsopen`, `fsmount`): the mount is not part of any
+//! directory tree and lasts only while its descriptor is open. That is enough to access its files,
+//! and `move_mount` then attaches it to a directory.
 //!
-//! A frozen file system blocks every writer, including a process that exits with a deleted file still open.
-//! So after any error, thaw first.
+//! A frozen file system blocks every writer, including a process that exits with a deleted file
+//! still open. So after any error, thaw first.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -17,7 +17,8 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::fs::{
-    AtFlags, FallocateFlags, StatxAttributes, StatxFlags, fallocate, fstatvfs, makedev, statx, syncfs,
+    AtFlags, FallocateFlags, StatxAttributes, StatxFlags, fallocate, fstatvfs, makedev, statx,
+    syncfs,
 };
 use rustix::io::Errno;
 use rustix::mount::{
@@ -33,8 +34,8 @@ use crate::sys;
 /// The major number of loop devices (the kernel's devices.txt).
 pub const LOOP_MAJOR: u32 = 7;
 
-/// Number of attempts to unmount a busy volume, and the delay between them. Between fork and exec, a child
-/// process briefly holds all of its parent's open files, including those on a volume.
+/// Number of attempts to unmount a busy volume, and the delay between them. Between fork and exec,
+/// a child process briefly holds all of its parent's open files, including those on a volume.
 const UNMOUNT_ATTEMPTS: usize = 20;
 const UNMOUNT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -63,11 +64,11 @@ pub enum MountError {
 /// Whether disk space for a volume's image file is allocated on demand (thin) or up front (thick).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Provisioning {
-    /// Blocks are allocated when they are written and released when their file is deleted. Writes fail while
-    /// the node's disk is full.
+    /// Blocks are allocated when they are written and released when their file is deleted. Writes
+    /// fail while the node's disk is full.
     Thin,
-    /// The volume's image file is fully allocated when it is mounted, so a full disk doesn't affect the
-    /// volume.
+    /// The volume's image file is fully allocated when it is mounted, so a full disk doesn't affect
+    /// the volume.
     Thick {
         /// Space that must remain free on the node's disk after the volume is fully allocated.
         reserve_bytes: u64,
@@ -75,27 +76,34 @@ pub enum Provisioning {
 }
 
 impl Provisioning {
-    /// With thick provisioning, allocates disk space for the first `size_bytes` of a volume's image file,
-    /// without changing its length or contents. Does nothing with thin provisioning.
+    /// With thick provisioning, allocates disk space for the first `size_bytes` of a volume's image
+    /// file, without changing its length or contents. Does nothing with thin provisioning.
     ///
     /// # Errors
-    /// Fails if the disk has too little free space, or its file system doesn't support fallocate(2).
+    /// Fails if the disk has too little free space, or its file system doesn't support
+    /// fallocate(2).
     pub fn allocate(self, image: &Path, size_bytes: u64) -> Result<(), VolumeIoError> {
         let Self::Thick { reserve_bytes } = self else { return Ok(()) };
         let file = File::options().write(true).open(image).map_err(failed("open", image))?;
         // Check the free space first, because a failed fallocate keeps what it has allocated.
         let disk = fstatvfs(&file).map_err(failed("query the free disk space for", image))?;
-        let taken = rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
+        let taken =
+            rustix::fs::fstat(&file).map_err(failed("stat", image))?.st_blocks.unsigned_abs() * 512;
         let needed = size_bytes.saturating_sub(taken);
         let free = (disk.f_bavail * disk.f_frsize).saturating_sub(reserve_bytes);
         if needed > free {
             let mib = (needed - free).div_ceil(1 << 20);
             let text = format!(
-                "not enough disk space ({mib} MiB more needed); free up space, or disable `limits.thick_volumes`"
+                "not enough disk space ({mib} MiB more needed); free up space, or disable \
+                 `limits.thick_volumes`"
             );
-            return Err(failed("preallocate", image)(io::Error::new(io::ErrorKind::StorageFull, text)));
+            return Err(failed("preallocate", image)(io::Error::new(
+                io::ErrorKind::StorageFull,
+                text,
+            )));
         }
-        fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes).map_err(failed("preallocate", image))
+        fallocate(file, FallocateFlags::KEEP_SIZE, 0, size_bytes)
+            .map_err(failed("preallocate", image))
     }
 }
 
@@ -112,12 +120,13 @@ pub struct FilesystemUsage {
     pub free_inodes: u64,
 }
 
-/// Mounts a volume's disk image at `dir` with `nodev` and `nosuid`. Does nothing if it is already mounted
-/// there. If it is mounted elsewhere, even in another mount namespace, both mounts share one file system.
+/// Mounts a volume's disk image at `dir` with `nodev` and `nosuid`. Does nothing if it is already
+/// mounted there. If it is mounted elsewhere, even in another mount namespace, both mounts share
+/// one file system.
 ///
 /// # Errors
-/// Fails if the kernel lacks loop devices or ext4, the image is corrupt, or `dir` is missing or has another
-/// file system mounted.
+/// Fails if the kernel lacks loop devices or ext4, the image is corrupt, or `dir` is missing or has
+/// another file system mounted.
 pub fn mount(image: &Path, dir: &Path) -> Result<(), MountError> {
     mount_device(&LoopDevice::ensure(image)?, Provisioning::Thin, image, dir)
 }
@@ -153,14 +162,15 @@ pub fn mount_device(
     Ok(())
 }
 
-/// Unmounts the volume at `dir`. Does nothing if none is mounted or the directory is missing. A frozen volume
-/// is thawed first, because it could never be thawed without a mount.
+/// Unmounts the volume at `dir`. Does nothing if none is mounted or the directory is missing. A
+/// frozen volume is thawed first, because it could never be thawed without a mount.
 ///
 /// # Errors
 /// Fails if a process still uses the volume.
 pub fn unmount(dir: &Path) -> Result<(), MountError> {
     for _ in 0..UNMOUNT_ATTEMPTS {
-        // Thaw on every attempt: the volume may have been busy because another thread was freezing it.
+        // Thaw on every attempt: the volume may have been busy because another thread was freezing
+        // it.
         match thaw(dir) {
             Ok(()) => {}
             Err(MountError::NotMounted { .. }) => return Ok(()),
@@ -169,8 +179,9 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
             }
             Err(error) => return Err(error),
         }
-        // Unmounting flushes nothing while another mount namespace still has the file system, and the image
-        // is about to be read. Ignore errors, because a failed file system must still be unmounted.
+        // Unmounting flushes nothing while another mount namespace still has the file system, and
+        // the image is about to be read. Ignore errors, because a failed file system must still be
+        // unmounted.
         let _ = sync(dir);
         match rustix::mount::unmount(dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => return Ok(()),
@@ -181,7 +192,8 @@ pub fn unmount(dir: &Path) -> Result<(), MountError> {
     Err(MountError::Busy { dir: dir.to_owned() })
 }
 
-/// Returns the usage of the volume mounted at `dir`, and the disk space that its image file occupies.
+/// Returns the usage of the volume mounted at `dir`, and the disk space that its image file
+/// occupies.
 pub fn usage(image: &Path, dir: &Path) -> Result<FilesystemUsage, MountError> {
     let (volume, _) = open_volume(dir)?;
     let sizes = fstatvfs(&volume).map_err(failed("query the usage of", dir))?;
@@ -202,9 +214,9 @@ pub fn sync(dir: &Path) -> Result<(), MountError> {
     Ok(syncfs(&volume).map_err(failed("sync the volume at", dir))?)
 }
 
-/// Freezes a volume's file system: flushes it to its disk image and blocks all writes until the returned
-/// guard is dropped. Several threads may hold guards at once, for example for a backup and for replication.
-/// Dropping the last one thaws the volume.
+/// Freezes a volume's file system: flushes it to its disk image and blocks all writes until the
+/// returned guard is dropped. Several threads may hold guards at once, for example for a backup and
+/// for replication. Dropping the last one thaws the volume.
 ///
 /// A killed process leaves its volumes frozen, so thaw every mounted volume at startup.
 ///
@@ -218,11 +230,15 @@ pub fn freeze(dir: &Path) -> Result<VolumeFreezeGuard, MountError> {
         Ok(()) | Err(Errno::BUSY) => locked.count += 1,
         Err(cause) => return Err(failed("freeze the volume at", dir)(cause).into()),
     }
-    Ok(VolumeFreezeGuard { dir: dir.to_owned(), holders: Arc::clone(&holders), thaws: locked.thaws })
+    Ok(VolumeFreezeGuard {
+        dir: dir.to_owned(),
+        holders: Arc::clone(&holders),
+        thaws: locked.thaws,
+    })
 }
 
-/// Thaws the volume mounted at `dir`, even if a `VolumeFreezeGuard` for it still exists. Does nothing if it
-/// isn't frozen.
+/// Thaws the volume mounted at `dir`, even if a `VolumeFreezeGuard` for it still exists. Does
+/// nothing if it isn't frozen.
 pub fn thaw(dir: &Path) -> Result<(), MountError> {
     lock(&holders_of(dir)).thaw(dir)
 }
@@ -231,16 +247,16 @@ pub fn thaw(dir: &Path) -> Result<(), MountError> {
 #[derive(Debug)]
 #[must_use = "the volume is thawed when this is dropped"]
 pub struct VolumeFreezeGuard {
-    /// The volume's mount point. Stored as a path, because an open descriptor would keep the volume from
-    /// being unmounted.
+    /// The volume's mount point. Stored as a path, because an open descriptor would keep the volume
+    /// from being unmounted.
     pub(crate) dir: PathBuf,
     holders: Arc<Mutex<FreezeHolders>>,
     thaws: u64,
 }
 
 impl VolumeFreezeGuard {
-    /// Whether the volume has stayed frozen since this guard was created. [`thaw`] and [`unmount`] end a
-    /// freeze early.
+    /// Whether the volume has stayed frozen since this guard was created. [`thaw`] and [`unmount`]
+    /// end a freeze early.
     pub fn is_still_frozen(&self) -> bool {
         lock(&self.holders).thaws == self.thaws
     }
@@ -263,8 +279,8 @@ impl Drop for VolumeFreezeGuard {
 #[derive(Debug, Default)]
 struct FreezeHolders {
     count: usize,
-    /// Number of times the volume was thawed. A `VolumeFreezeGuard` created before the latest thaw no longer
-    /// keeps it frozen.
+    /// Number of times the volume was thawed. A `VolumeFreezeGuard` created before the latest thaw
+    /// no longer keeps it frozen.
     thaws: u64,
 }
 
@@ -290,8 +306,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Opens the root directory of a mounted volume and returns it with its device number. Rejects any other
-/// directory, because freezing the node's own file system would hang the node.
+/// Opens the root directory of a mounted volume and returns it with its device number. Rejects any
+/// other directory, because freezing the node's own file system would hang the node.
 pub(crate) fn open_volume(dir: &Path) -> Result<(File, u64), MountError> {
     let directory = File::open(dir).map_err(failed("open", dir))?;
     match mounted_device(&directory).map_err(failed("stat", dir))? {
@@ -309,9 +325,9 @@ fn mounted_device(directory: &File) -> io::Result<Option<u64>> {
 
 /// Creates a detached mount of the volume on `device`, which is backed by `image`.
 ///
-/// `discard` punches holes into the image for deleted data. `errors` overrides the superblock, in which an
-/// image from another node could request a kernel panic on errors. `noinit_itable` avoids writing zeroes to a
-/// sparse image.
+/// `discard` punches holes into the image for deleted data. `errors` overrides the superblock, in
+/// which an image from another node could request a kernel panic on errors. `noinit_itable` avoids
+/// writing zeroes to a sparse image.
 pub(crate) fn mount_detached(
     device: &LoopDevice,
     image: &Path,

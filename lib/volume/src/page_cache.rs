@@ -1,4 +1,5 @@
-//! Lists what is cached of a volume's files, so that another node can read the same into its page cache.
+//! Lists what is cached of a volume's files, so that another node can read the same into its page
+//! cache.
 //!
 //! Both are hints: whatever can't be opened is skipped. Access times stay as they are.
 
@@ -27,8 +28,12 @@ const LISTING_BYTES_MAX: usize = 4 << 20;
 /// Byte ranges, by the path in the volume.
 pub type CachedFiles = BTreeMap<String, Vec<Range<u64>>>;
 
-/// Lists the cached parts of the files in the volume at `dir`, while `should_continue` returns true.
-pub fn list_cached(dir: &Path, should_continue: &dyn Fn() -> bool) -> Result<CachedFiles, MountError> {
+/// Lists the cached parts of the files in the volume at `dir`, while `should_continue` returns
+/// true.
+pub fn list_cached(
+    dir: &Path,
+    should_continue: &dyn Fn() -> bool,
+) -> Result<CachedFiles, MountError> {
     let (root, _) = open_volume(dir)?;
     let mut cached = CachedFiles::new();
     let mut listing_bytes = 0;
@@ -57,7 +62,8 @@ pub fn list_cached(dir: &Path, should_continue: &dyn Fn() -> bool) -> Result<Cac
     Ok(cached)
 }
 
-/// Reads parts of the files in the volume at `dir`, while `may_read` allows a further number of bytes.
+/// Reads parts of the files in the volume at `dir`, while `may_read` allows a further number of
+/// bytes.
 pub fn read_into_cache(
     dir: &Path,
     files: &CachedFiles,
@@ -76,7 +82,8 @@ pub fn read_into_cache(
 
         for range in ranges {
             for mut offset in range.clone().step_by(READ_BYTES) {
-                let bytes = usize::try_from(range.end - offset).unwrap_or(READ_BYTES).min(READ_BYTES);
+                let bytes =
+                    usize::try_from(range.end - offset).unwrap_or(READ_BYTES).min(READ_BYTES);
                 if !may_read(least_bytes.max(bytes as u64)) {
                     return Ok(());
                 }
@@ -92,15 +99,20 @@ pub fn read_into_cache(
 
 /// Opens a regular file or a directory. Opening a FIFO would wake its other end.
 fn open(root: &File, path: &str, resolve: ResolveFlags) -> io::Result<(File, std::fs::Metadata)> {
-    let resolve = resolve | ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
-    let pinned = File::from(openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?);
+    let resolve =
+        resolve | ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let pinned =
+        File::from(openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve)?);
     let metadata = pinned.metadata()?;
     if !metadata.is_file() && !metadata.is_dir() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
 
     let link = format!("/proc/self/fd/{}", pinned.as_raw_fd());
-    Ok((File::options().read(true).custom_flags(libc::O_NOATIME | libc::O_NONBLOCK).open(link)?, metadata))
+    Ok((
+        File::options().read(true).custom_flags(libc::O_NOATIME | libc::O_NONBLOCK).open(link)?,
+        metadata,
+    ))
 }
 
 fn names(directory: File) -> impl Iterator<Item = String> {
@@ -120,7 +132,9 @@ fn cached_ranges(
     let mut ranges: Vec<Range<u64>> = Vec::new();
     let mut end = 0;
     for first in (0..pages).step_by(WINDOW_PAGES).take_while(|_| should_continue()) {
-        for part in sys::resident_pages(file, first..pages.min(first + WINDOW_PAGES))?.chunks(PART_PAGES) {
+        for part in
+            sys::resident_pages(file, first..pages.min(first + WINDOW_PAGES))?.chunks(PART_PAGES)
+        {
             let start = end;
             end += part.len() as u64 * BLOCK_BYTES;
             if 4 * part.iter().filter(|page| **page & 1 != 0).count() < part.len() {

@@ -1,8 +1,8 @@
 //! Frees the space of a deleted image gradually.
 //!
-//! A file system that is mounted with `discard` trims a deleted file at once, which on some disks stalls all
-//! other I/O for a second per GiB. So the image is kept open after its deletion, and truncated in steps. If
-//! this process exits meanwhile, the kernel frees the rest.
+//! A file system that is mounted with `discard` trims a deleted file at once, which on some disks
+//! stalls all other I/O for a second per GiB. So the image is kept open after its deletion, and
+//! truncated in steps. If this process exits meanwhile, the kernel frees the rest.
 
 use std::fs::File;
 use std::io;
@@ -21,7 +21,8 @@ const STEPS_MAX: u64 = 1200;
 /// A smaller image, or the rest of one, is freed at once.
 const GRADUAL_BYTES_MIN: u64 = 128 << 20;
 
-/// Takes an image that was opened for writing and then deleted, and frees its space in the background.
+/// Takes an image that was opened for writing and then deleted, and frees its space in the
+/// background.
 pub fn reclaim_gradually(image: File) {
     if is_last_reference(&image) && can_wait(&image).unwrap_or(false) {
         // After any error, closing the file frees it.
@@ -49,14 +50,16 @@ fn shrink(image: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether a quarter of the disk is free, and there is room for another volume of this size.
+/// Returns whether a quarter of the disk is free, and there is room for another volume of this
+/// size.
 fn can_wait(image: &File) -> io::Result<bool> {
     let held_bytes = image.metadata()?.blocks() * 512;
     let disk = fstatvfs(image)?;
     let available_bytes = disk.f_bavail * disk.f_frsize;
     let used_bytes = disk.f_blocks.saturating_sub(disk.f_bfree) * disk.f_frsize;
 
-    Ok((GRADUAL_BYTES_MIN..available_bytes).contains(&held_bytes) && available_bytes > used_bytes / 3)
+    Ok((GRADUAL_BYTES_MIN..available_bytes).contains(&held_bytes)
+        && available_bytes > used_bytes / 3)
 }
 
 #[cfg(test)]

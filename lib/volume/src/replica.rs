@@ -1,8 +1,10 @@
-//! A volume replica: a copy of a volume that is in use on another node, updated one snapshot at a time.
+//! A volume replica: a copy of a volume that is in use on another node, updated one snapshot at a
+//! time.
 //!
-//! A snapshot is the content of the source volume while it is frozen. It arrives in rounds of changed blocks,
-//! of which only the last requires the freeze. The replica switches to the snapshot once all rounds are on
-//! disk and the snapshots of all of the task's volumes (its consistency group) are committed together.
+//! A snapshot is the content of the source volume while it is frozen. It arrives in rounds of
+//! changed blocks, of which only the last requires the freeze. The replica switches to the snapshot
+//! once all rounds are on disk and the snapshots of all of the task's volumes (its consistency
+//! group) are committed together.
 
 use std::io::{Read, Write};
 use std::ops::Range;
@@ -25,14 +27,19 @@ use crate::{VolumeRoundStats, baseline};
 #[derive(Debug, Error)]
 pub enum VolumeReplicaError {
     /// The volume replica's directory is locked, because the replica is already open.
-    #[error("the volume replica in {dir} is already open in this or another process; close it first")]
+    #[error(
+        "the volume replica in {dir} is already open in this or another process; close it first"
+    )]
     Busy { dir: PathBuf },
     /// The volume replica's disk image is mounted as a volume.
     #[error("cannot update volume replica {image} while it is mounted; unmount it first")]
     Mounted { image: PathBuf },
-    /// A round of changed blocks arrived without a prior [`LocalReplica::start_resync`], so the sender may
-    /// have skipped blocks that the volume replica lacks.
-    #[error("volume replica {image} cannot accept changed blocks: the sender must first resynchronize it")]
+    /// A round of changed blocks arrived without a prior [`LocalReplica::start_resync`], so the
+    /// sender may have skipped blocks that the volume replica lacks.
+    #[error(
+        "volume replica {image} cannot accept changed blocks: the sender must first resynchronize \
+         it"
+    )]
     NotStarted { image: PathBuf },
     #[error("another program has modified or deleted volume replica {image}")]
     Modified { image: PathBuf },
@@ -48,12 +55,13 @@ pub enum VolumeReplicaError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceivedRound {
     pub summary: VolumeRoundStats,
-    /// Whether this round of blocks completed a volume snapshot, which [`LocalReplica::commit`] can now
-    /// commit.
+    /// Whether this round of blocks completed a volume snapshot, which [`LocalReplica::commit`] can
+    /// now commit.
     pub completes_snapshot: bool,
 }
 
-/// A volume replica in its own directory. It holds one complete snapshot of the volume, or none yet.
+/// A volume replica in its own directory. It holds one complete snapshot of the volume, or none
+/// yet.
 ///
 /// The replica stays locked while this value lives.
 #[derive(Debug)]
@@ -93,11 +101,11 @@ pub fn recover_replica(dir: &Path) -> Result<(), VolumeReplicaError> {
 }
 
 impl LocalReplica {
-    /// Opens the replica in the existing directory `dir`, and recovers from an interrupted snapshot. The
-    /// received part of a first snapshot is kept.
+    /// Opens the replica in the existing directory `dir`, and recovers from an interrupted
+    /// snapshot. The received part of a first snapshot is kept.
     ///
-    /// `max_bytes` is the maximum volume size. While a snapshot is being received, the replica can use twice
-    /// that much disk space.
+    /// `max_bytes` is the maximum volume size. While a snapshot is being received, the replica can
+    /// use twice that much disk space.
     ///
     /// # Errors
     /// Fails if the replica is already open or mounted, or on I/O errors.
@@ -107,7 +115,8 @@ impl LocalReplica {
         refuse_attached(&files.arriving)?;
 
         let has_snapshot = exists(&files.image)?;
-        let mut replica = Self { files, max_bytes, has_snapshot, link, session: None, is_paced: false };
+        let mut replica =
+            Self { files, max_bytes, has_snapshot, link, session: None, is_paced: false };
         replica.reset()?;
         Ok(replica)
     }
@@ -122,8 +131,9 @@ impl LocalReplica {
         Ok(())
     }
 
-    /// Undoes any incomplete snapshot, and writes the baseline for [`BlockSender::resync`]. That reads the
-    /// whole image, unless this replica is the other end of the sender's [`BlockSender::link`].
+    /// Undoes any incomplete snapshot, and writes the baseline for [`BlockSender::resync`]. That
+    /// reads the whole image, unless this replica is the other end of the sender's
+    /// [`BlockSender::link`].
     ///
     /// Call this before each sender's first round, and after any error.
     pub fn start_resync(
@@ -152,8 +162,8 @@ impl LocalReplica {
         Ok(())
     }
 
-    /// Makes the following rounds sync often. That is slower, but tasks on the same disk would otherwise
-    /// wait for many megabytes in each fsync(2).
+    /// Makes the following rounds sync often. That is slower, but tasks on the same disk would
+    /// otherwise wait for many megabytes in each fsync(2).
     pub fn set_paced(&mut self, is_paced: bool) {
         self.is_paced = is_paced;
     }
@@ -162,7 +172,8 @@ impl LocalReplica {
     /// [`BlockSender::send_final`] completes a volume snapshot.
     ///
     /// # Errors
-    /// Fails if the stream is corrupt or invalid, or the disk is full. The replica keeps its last snapshot.
+    /// Fails if the stream is corrupt or invalid, or the disk is full. The replica keeps its last
+    /// snapshot.
     pub fn receive(&mut self, round: impl Read) -> Result<ReceivedRound, VolumeReplicaError> {
         self.change(|replica, session| {
             let receiver = match &mut session.receiver {
@@ -176,16 +187,16 @@ impl LocalReplica {
         })
     }
 
-    /// Returns the ranges of the file at [`Self::path`] that the commit will zero. The rest can be verified
-    /// now. Unless a commit follows, the next sender compares checksums.
+    /// Returns the ranges of the file at [`Self::path`] that the commit will zero. The rest can be
+    /// verified now. Unless a commit follows, the next sender compares checksums.
     pub fn prepare_verification(&self) -> Vec<Range<u64>> {
         self.link.lock().id = None;
         let receiver = self.session.as_ref().and_then(|session| session.receiver.as_ref());
         receiver.map(|receiver| receiver.holes().runs().collect()).unwrap_or_default()
     }
 
-    /// Commits the received snapshots of a group of volume replicas atomically: even after a crash, no two
-    /// have different snapshots. The replicas must be on the same file system.
+    /// Commits the received snapshots of a group of volume replicas atomically: even after a crash,
+    /// no two have different snapshots. The replicas must be on the same file system.
     ///
     /// # Errors
     /// Fails if a snapshot is incomplete, or on I/O errors.
@@ -212,7 +223,11 @@ impl LocalReplica {
     }
 
     /// Starts tracking `device`, from which this replica will be mounted at `dir`.
-    pub fn prepare_sender(&self, device: &LoopDevice, dir: &Path) -> Result<BlockSender, SendError> {
+    pub fn prepare_sender(
+        &self,
+        device: &LoopDevice,
+        dir: &Path,
+    ) -> Result<BlockSender, SendError> {
         BlockSender::before_mount(self.path(), &self.files.image, dir, device)
     }
 
@@ -267,7 +282,8 @@ impl LocalReplica {
 
     fn start_snapshot(&self, round: u64) -> Result<BlockReceiver, VolumeIoError> {
         let image = ImageWriter::open(self.path())?;
-        let undo = if self.has_snapshot { Some(UndoLog::create(&self.files.undo, &image)?) } else { None };
+        let undo =
+            if self.has_snapshot { Some(UndoLog::create(&self.files.undo, &image)?) } else { None };
         Ok(BlockReceiver::at_round(image, undo, self.max_bytes, round))
     }
 
@@ -306,7 +322,8 @@ impl LocalReplica {
         self.has_snapshot = self.files.recover()?;
 
         let path = self.path();
-        let mut image = if exists(path)? { ImageWriter::open(path)? } else { ImageWriter::create(path)? };
+        let mut image =
+            if exists(path)? { ImageWriter::open(path)? } else { ImageWriter::create(path)? };
         image.set_len(image.size_bytes().next_multiple_of(BLOCK_BYTES))?;
         self.link.lock().stamp = FileStamp::of(path);
         Ok(())

@@ -5,10 +5,10 @@
 //! later snapshots    rounds -> image, old blocks -> undo      commit: punch the holes, delete undo
 //! ```
 //!
-//! A commit of several steps, or of several replicas, has two phases. First each replica is *prepared*: its
-//! snapshot is synced, and a symlink named `decision` points to the group's commit record, which doesn't
-//! exist yet. Creating that one file commits all replicas. Recovery therefore works on each replica alone: it
-//! rolls forward if the symlink resolves, and back otherwise.
+//! A commit of several steps, or of several replicas, has two phases. First each replica is
+//! *prepared*: its snapshot is synced, and a symlink named `decision` points to the group's commit
+//! record, which doesn't exist yet. Creating that one file commits all replicas. Recovery therefore
+//! works on each replica alone: it rolls forward if the symlink resolves, and back otherwise.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -36,8 +36,8 @@ pub(crate) struct ReplicaFiles {
     pub(crate) undo: PathBuf,
     /// A bitmap of the blocks that the prepared snapshot frees.
     holes: PathBuf,
-    /// Symlink to the commit record, a file shared by all volume replicas that are committed together. The
-    /// staged volume snapshot counts as committed once that file exists.
+    /// Symlink to the commit record, a file shared by all volume replicas that are committed
+    /// together. The staged volume snapshot counts as committed once that file exists.
     decision: PathBuf,
 }
 
@@ -59,7 +59,8 @@ impl ReplicaFiles {
         Ok(exists(&self.undo)? || exists(&self.holes)?)
     }
 
-    /// Completes a committed snapshot, or undoes an uncommitted one. Returns whether the replica has one.
+    /// Completes a committed snapshot, or undoes an uncommitted one. Returns whether the replica
+    /// has one.
     pub(crate) fn recover(&self) -> Result<bool, VolumeIoError> {
         if exists(&self.decision)? {
             self.roll_forward()?;
@@ -113,14 +114,17 @@ impl ReplicaFiles {
     pub(crate) fn prepare(&self, holes: &BlockSet, record: &Path) -> Result<(), VolumeIoError> {
         if !holes.is_empty() {
             fs::write(&self.holes, holes.to_bytes()).map_err(failed("write", &self.holes))?;
-            File::open(&self.holes).and_then(|file| file.sync_all()).map_err(failed("sync", &self.holes))?;
+            File::open(&self.holes)
+                .and_then(|file| file.sync_all())
+                .map_err(failed("sync", &self.holes))?;
         }
         symlink(record, &self.decision).map_err(failed("create", &self.decision))?;
         sync_parent(&self.decision)
     }
 
-    /// Returns a unique path in the volume replica's directory for a commit record, the file whose creation
-    /// commits a group's snapshots. No replica left from an earlier commit can already point to it.
+    /// Returns a unique path in the volume replica's directory for a commit record, the file whose
+    /// creation commits a group's snapshots. No replica left from an earlier commit can already
+    /// point to it.
     pub(crate) fn new_commit_record_path(&self) -> Result<PathBuf, VolumeIoError> {
         let unique = RandomState::new().hash_one(std::process::id());
         let record = self.image.with_file_name(format!("commit-{unique:016x}"));
@@ -130,13 +134,14 @@ impl ReplicaFiles {
 
 impl Drop for ReplicaFiles {
     fn drop(&mut self) {
-        // Unlock explicitly: a child process between fork and exec may share the descriptor. This can't fail.
+        // Unlock explicitly: a child process between fork and exec may share the descriptor. This
+        // can't fail.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
 
-/// Creates the commit record: an empty file whose existence commits the staged snapshot of every volume
-/// replica that was prepared with its path.
+/// Creates the commit record: an empty file whose existence commits the staged snapshot of every
+/// volume replica that was prepared with its path.
 pub(crate) fn write_commit_record(record: &Path) -> Result<(), VolumeIoError> {
     File::create_new(record).and_then(|file| file.sync_all()).map_err(failed("create", record))?;
     sync_parent(record)
@@ -205,7 +210,8 @@ mod tests {
         content
     }
 
-    /// Crashes a replica while it commits its second snapshot, and returns its image after recovery.
+    /// Crashes a replica while it commits its second snapshot, and returns its image after
+    /// recovery.
     fn image_after_crash(crash: CrashPoint) -> Vec<u8> {
         let place = tempfile::tempdir().unwrap();
         let files = ReplicaFiles::lock(place.path()).unwrap().unwrap();
@@ -221,7 +227,8 @@ mod tests {
         let undo = undo::UndoLog::create(&files.undo, &image).unwrap();
         let mut target = BlockReceiver::at_round(image, Some(undo), 8 * MIB, 0);
         let hole = StreamRecord::Hole { offset: MIB, bytes: 8192 };
-        let second = snapshot_stream(5 * MIB, &[data(0, &[2; 8192]), hole, data(4 * MIB, &[2; 8192])]);
+        let second =
+            snapshot_stream(5 * MIB, &[data(0, &[2; 8192]), hole, data(4 * MIB, &[2; 8192])]);
         target.apply(&second[..]).unwrap();
         target.finish().unwrap();
         let record = files.new_commit_record_path().unwrap();
@@ -247,7 +254,11 @@ mod tests {
         drop(files);
         let files = ReplicaFiles::lock(place.path()).unwrap().unwrap();
         assert!(files.recover().unwrap());
-        assert!(!files.arriving.exists() && !files.needs_recovery().unwrap() && !files.decision.is_symlink());
+        assert!(
+            !files.arriving.exists()
+                && !files.needs_recovery().unwrap()
+                && !files.decision.is_symlink()
+        );
         fs::read(&files.image).unwrap()
     }
 

@@ -1,16 +1,17 @@
 //! The sending side of a volume transfer: sends a volume in rounds while it is being written to.
 //!
-//! A block that changes while it is read arrives torn or stale. That is harmless: the write completes after
-//! the read and is tracked then, so the next round sends the block again. During the final round the volume
-//! is frozen.
+//! A block that changes while it is read arrives torn or stale. That is harmless: the write
+//! completes after the read and is tracked then, so the next round sends the block again. During
+//! the final round the volume is frozen.
 //!
-//! If the tracked writes don't match the loop device's I/O counters, the volume's disk image is compared with
-//! the checksums of what was sent, and whatever differs is sent.
+//! If the tracked writes don't match the loop device's I/O counters, the volume's disk image is
+//! compared with the checksums of what was sent, and whatever differs is sent.
 //!
-//! The image is read through the page cache of the underlying file system, which the loop device bypasses
-//! (direct I/O). Reads are still correct, because each round first takes the list of written blocks, then
-//! drops the file's cached pages, and only then reads. It thus gets data at least as new as the list. Without
-//! direct I/O the device shares the page cache with the reader, and dirty pages stay cached.
+//! The image is read through the page cache of the underlying file system, which the loop device
+//! bypasses (direct I/O). Reads are still correct, because each round first takes the list of
+//! written blocks, then drops the file's cached pages, and only then reads. It thus gets data at
+//! least as new as the list. Without direct I/O the device shares the page cache with the reader,
+//! and dirty pages stay cached.
 
 use std::fmt;
 use std::fs::File;
@@ -55,19 +56,19 @@ pub enum SendError {
     /// Writing the volume's blocks to the output stream failed.
     #[error("failed to send the volume")]
     Send(#[source] io::Error),
-    /// The volume's disk image was modified while it had to stay unchanged, so the receiver's copy may be
-    /// inconsistent.
+    /// The volume's disk image was modified while it had to stay unchanged, so the receiver's copy
+    /// may be inconsistent.
     #[error("volume image {image} was modified while it was being sent")]
     Modified { image: PathBuf },
-    /// An earlier round of sending the volume's blocks failed, so the state of the receiver's copy is
-    /// unknown.
+    /// An earlier round of sending the volume's blocks failed, so the state of the receiver's copy
+    /// is unknown.
     #[error("an earlier round of this volume transfer failed; restart the transfer")]
     Poisoned,
 }
 
-/// Sends a mounted volume's blocks in rounds, each with the blocks written since the previous one. After a
-/// failed round it is unusable until [`BlockSender::resync`] is called. It doesn't keep the volume from being
-/// unmounted.
+/// Sends a mounted volume's blocks in rounds, each with the blocks written since the previous one.
+/// After a failed round it is unusable until [`BlockSender::resync`] is called. It doesn't keep the
+/// volume from being unmounted.
 #[derive(Debug)]
 pub struct BlockSender {
     path: PathBuf,
@@ -132,10 +133,18 @@ impl BlockSender {
         dir: &Path,
         device: &LoopDevice,
     ) -> Result<Self, SendError> {
-        Ok(Self { path: image.to_owned(), ..Self::start(file, dir, device.number, TRACE_BUFFER_KIB)? })
+        Ok(Self {
+            path: image.to_owned(),
+            ..Self::start(file, dir, device.number, TRACE_BUFFER_KIB)?
+        })
     }
 
-    fn start(path: &Path, dir: &Path, device_number: u64, buffer_kib: u32) -> Result<Self, SendError> {
+    fn start(
+        path: &Path,
+        dir: &Path,
+        device_number: u64,
+        buffer_kib: u32,
+    ) -> Result<Self, SendError> {
         let tracker = WriteTracker::start(device_number, buffer_kib)?;
         let (image, size_bytes) = open(path)?;
         Ok(Self {
@@ -156,9 +165,10 @@ impl BlockSender {
         })
     }
 
-    /// Sets a callback for when the volume's tracked writes don't match the loop device's I/O counters, so
-    /// that some may have been missed. The receiver's copy is still correct then, but the whole disk image
-    /// has to be read to find the differences, possibly while the volume is frozen.
+    /// Sets a callback for when the volume's tracked writes don't match the loop device's I/O
+    /// counters, so that some may have been missed. The receiver's copy is still correct then, but
+    /// the whole disk image has to be read to find the differences, possibly while the volume is
+    /// frozen.
     #[must_use]
     pub fn on_gap(self, handler: impl Fn(TrackingGap) + Send + 'static) -> Self {
         Self { on_gap: GapHandler(Box::new(handler)), ..self }
@@ -169,7 +179,8 @@ impl BlockSender {
         open_volume(&self.dir).is_ok_and(|(_, number)| self.tracks(number))
     }
 
-    /// Returns the link to offer to a replica, if no write has been missed. [`Self::resync`] must follow.
+    /// Returns the link to offer to a replica, if no write has been missed. [`Self::resync`] must
+    /// follow.
     pub fn link(&mut self) -> Option<LinkId> {
         self.poisoned = true;
         self.link = match self.take_changes(Activity::Live) {
@@ -183,8 +194,8 @@ impl BlockSender {
         self.link.map(|link| link.id)
     }
 
-    /// Restarts the transfer from the `baseline` of [`crate::LocalReplica::start_resync`]. The next round is
-    /// number 0, and has only the blocks that may differ.
+    /// Restarts the transfer from the `baseline` of [`crate::LocalReplica::start_resync`]. The next
+    /// round is number 0, and has only the blocks that may differ.
     ///
     /// # Errors
     /// Fails if the baseline is invalid, or on I/O errors.
@@ -200,10 +211,12 @@ impl BlockSender {
             self.dirty.merge(&self.unconfirmed);
         } else {
             self.link = None;
-            // As in a round, take the list of written blocks first and only then read the image from disk.
+            // As in a round, take the list of written blocks first and only then read the image
+            // from disk.
             let (size_bytes, _) = self.take_changes(Activity::Live)?;
             self.sent.resize(size_bytes);
-            self.dirty = baseline.compare(&self.image, size_bytes, |record| self.sent.update(record))?;
+            self.dirty =
+                baseline.compare(&self.image, size_bytes, |record| self.sent.update(record))?;
             self.unconfirmed = BlockSet::default();
             self.link = Some(Link { id, size_bytes, is_inherited: false });
         }
@@ -219,8 +232,8 @@ impl BlockSender {
         self.unconfirmed = BlockSet::default();
     }
 
-    /// Passes the link on to the unmounted image, which may become a replica. `device` must have been kept
-    /// open through the unmount.
+    /// Passes the link on to the unmounted image, which may become a replica. `device` must have
+    /// been kept open through the unmount.
     pub fn demote(&mut self, device: &LoopDevice, replica: &ReplicaLink) {
         if let Some(link) = self.link.take()
             && self.tracks(device.number)
@@ -232,7 +245,8 @@ impl BlockSender {
             let mut diverged = changes.blocks;
             diverged.merge(&self.dirty);
             diverged.merge(&self.unconfirmed);
-            *replica.lock() = LinkState { id: Some(link.id), diverged, stamp: FileStamp::of(&self.path) };
+            *replica.lock() =
+                LinkState { id: Some(link.id), diverged, stamp: FileStamp::of(&self.path) };
         }
         self.poisoned = true;
     }
@@ -256,15 +270,18 @@ impl BlockSender {
         let size_bytes = self.collect(Activity::Live)?;
         let mut extents = Extents::new(&self.image, size_bytes);
         let mut bytes = 0;
-        while let Some(extent) = extents.next(&self.dirty).map_err(failed("find holes in", &self.path))? {
+        while let Some(extent) =
+            extents.next(&self.dirty).map_err(failed("find holes in", &self.path))?
+        {
             bytes += extent.data_bytes();
         }
         Ok(bytes)
     }
 
-    /// Sends one round of the volume's changed blocks, stopping early when `should_continue` returns false;
-    /// it is called before each record of at most 1 MiB. Unsent blocks carry over to the next round. Only
-    /// writes that have reached the disk image are included, so call [`BlockSender::pending`] first.
+    /// Sends one round of the volume's changed blocks, stopping early when `should_continue`
+    /// returns false; it is called before each record of at most 1 MiB. Unsent blocks carry over to
+    /// the next round. Only writes that have reached the disk image are included, so call
+    /// [`BlockSender::pending`] first.
     ///
     /// # Errors
     /// Fails if the image can't be read, or writing to `out` fails.
@@ -276,12 +293,12 @@ impl BlockSender {
         self.round(out, should_continue, Activity::Live)
     }
 
-    /// Sends the last changed blocks of a frozen volume, after which the receiver has exactly the same files.
-    /// Free blocks may still differ, because ext4 can discard them later.
+    /// Sends the last changed blocks of a frozen volume, after which the receiver has exactly the
+    /// same files. Free blocks may still differ, because ext4 can discard them later.
     ///
     /// # Errors
-    /// As for [`BlockSender::send_while`], and if `frozen` belongs to another volume or this volume was thawed and
-    /// written to.
+    /// As for [`BlockSender::send_while`], and if `frozen` belongs to another volume or this volume
+    /// was thawed and written to.
     pub fn send_final(
         &mut self,
         out: &mut impl Write,
@@ -293,15 +310,15 @@ impl BlockSender {
         self.round(out, &|| true, Activity::Frozen)
     }
 
-    /// Whether the volume's disk image is still exactly what [`BlockSender::send_final`] sent, including free
-    /// blocks, judging by the loop device's I/O counters alone.
+    /// Whether the volume's disk image is still exactly what [`BlockSender::send_final`] sent,
+    /// including free blocks, judging by the loop device's I/O counters alone.
     pub fn is_unchanged(&self) -> Result<bool, SendError> {
         let now = self.tracker.counters()?;
         Ok(now.is_idle && now.sectors == self.collected_at)
     }
 
-    /// For fault injection: forgets the volume writes that haven't been sent yet, in a way that the check
-    /// against the device's I/O counters doesn't detect.
+    /// For fault injection: forgets the volume writes that haven't been sent yet, in a way that the
+    /// check against the device's I/O counters doesn't detect.
     pub fn lose_pending_writes(&mut self) -> Result<(), SendError> {
         self.pending()?;
         self.dirty = BlockSet::default();
@@ -336,8 +353,8 @@ impl BlockSender {
         Ok(summary)
     }
 
-    /// Adds the newly written blocks to the set of blocks to send, and returns the size of the volume's disk
-    /// image.
+    /// Adds the newly written blocks to the set of blocks to send, and returns the size of the
+    /// volume's disk image.
     fn collect(&mut self, activity: Activity) -> Result<u64, SendError> {
         // The tracker reports each change only once, so an error here loses changes.
         let was_poisoned = std::mem::replace(&mut self.poisoned, true);
@@ -357,16 +374,21 @@ impl BlockSender {
         Ok(size_bytes)
     }
 
-    /// Marks the blocks written since the last call for sending. Returns the disk image's size, and any gap
-    /// in write tracking. Fails if the volume was remounted on a different loop device, which isn't tracked.
-    fn take_changes(&mut self, activity: Activity) -> Result<(u64, Option<TrackingGap>), SendError> {
+    /// Marks the blocks written since the last call for sending. Returns the disk image's size, and
+    /// any gap in write tracking. Fails if the volume was remounted on a different loop device,
+    /// which isn't tracked.
+    fn take_changes(
+        &mut self,
+        activity: Activity,
+    ) -> Result<(u64, Option<TrackingGap>), SendError> {
         if !self.tracks(open_volume(&self.dir)?.1) {
             return Err(SendError::OtherVolume { image: self.path.clone(), dir: self.dir.clone() });
         }
         let changes = self.tracker.take(activity)?;
         self.dirty.merge(&changes.blocks);
         self.collected_at = changes.counters;
-        // Read the size last: if the image has grown since, writes to the new part are reported later.
+        // Read the size last: if the image has grown since, writes to the new part are reported
+        // later.
         Ok((self.size_bytes()?, changes.gap))
     }
 
@@ -378,7 +400,8 @@ impl BlockSender {
         Ok(self.image.metadata().map_err(failed("stat", &self.path))?.len())
     }
 
-    /// Recomputes from checksums which blocks of the volume the receiver lacks. Reads the whole disk image.
+    /// Recomputes from checksums which blocks of the volume the receiver lacks. Reads the whole
+    /// disk image.
     fn compare(&mut self, size_bytes: u64) -> Result<(), SendError> {
         let same = self.sent.matching_ranges(&self.image, &self.path, size_bytes)?;
         self.dirty.insert(0..size_bytes);

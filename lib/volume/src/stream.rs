@@ -9,9 +9,9 @@
 //!                                              END     1 if the copy is complete, else 0
 //! ```
 //!
-//! The last record's checksum covers those of all others. A corrupt record is detected immediately, and a
-//! missing, repeated or reordered one at the end. This protects against accidents only; the transport's
-//! mutual TLS protects against attackers.
+//! The last record's checksum covers those of all others. A corrupt record is detected immediately,
+//! and a missing, repeated or reordered one at the end. This protects against accidents only; the
+//! transport's mutual TLS protects against attackers.
 
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -27,7 +27,8 @@ pub(crate) const DATA_BYTES_MAX: u64 = 1 << 20;
 
 const HEADER_BYTES: usize = 32;
 
-/// The `kind` field of a volume stream's first record, which doubles as magic number and format version.
+/// The `kind` field of a volume stream's first record, which doubles as magic number and format
+/// version.
 const START: u64 = u64::from_le_bytes(*b"volume 1");
 const DATA: u64 = 1;
 const HOLE: u64 = 2;
@@ -46,7 +47,8 @@ pub enum StreamError {
     },
     /// A record in the volume stream has an unknown kind.
     #[error(
-        "unknown record at byte {bytes} of the volume stream: the stream is corrupt or has an unsupported format version"
+        "unknown record at byte {bytes} of the volume stream: the stream is corrupt or has an \
+         unsupported format version"
     )]
     Unknown {
         /// Offset of the unknown record in the volume stream.
@@ -58,7 +60,9 @@ pub enum StreamError {
         /// Offset in the volume stream of the record whose checksum doesn't match.
         bytes: u64,
     },
-    #[error("volume stream record of {data_bytes} bytes exceeds the maximum of {DATA_BYTES_MAX} bytes")]
+    #[error(
+        "volume stream record of {data_bytes} bytes exceeds the maximum of {DATA_BYTES_MAX} bytes"
+    )]
     TooLong { data_bytes: u64 },
 }
 
@@ -71,14 +75,14 @@ pub(crate) enum StreamRecord<'a> {
     Data { offset: u64, data: &'a [u8] },
     /// A range of the volume's disk image that was never written or has been discarded.
     Hole { offset: u64, bytes: u64 },
-    /// Ends a round of changed blocks. `complete` means that the source volume was frozen and the receiver's
-    /// copy is now identical to it.
+    /// Ends a round of changed blocks. `complete` means that the source volume was frozen and the
+    /// receiver's copy is now identical to it.
     End { complete: bool },
 }
 
 impl<'a> StreamRecord<'a> {
-    /// Returns the byte range of the volume's disk image that the record covers, or `None` for start and end
-    /// records and for ranges that overflow.
+    /// Returns the byte range of the volume's disk image that the record covers, or `None` for
+    /// start and end records and for ranges that overflow.
     pub(crate) fn range(self) -> Option<Range<u64>> {
         let (offset, bytes) = match self {
             Self::Data { offset, data } => (offset, data.len() as u64),
@@ -189,7 +193,9 @@ impl VolumeRoundStats {
                 self.stream_bytes += data.len() as u64;
             }
             // Hole lengths are untrusted and could overflow.
-            StreamRecord::Hole { bytes, .. } => self.hole_bytes = self.hole_bytes.saturating_add(bytes),
+            StreamRecord::Hole { bytes, .. } => {
+                self.hole_bytes = self.hole_bytes.saturating_add(bytes)
+            }
             StreamRecord::Start { .. } | StreamRecord::End { .. } => {}
         }
     }
@@ -212,16 +218,17 @@ fn fill(source: &mut impl Read, buffer: &mut [u8], bytes: u64) -> Result<(), Str
 
 /// Computes, in sequence, the checksums of the records in one round of a volume transfer.
 ///
-/// The last record's checksum covers all others, which detects missing or repeated records. Every other
-/// checksum covers only its own record, so identical content yields identical bytes, which backups can
-/// deduplicate.
+/// The last record's checksum covers all others, which detects missing or repeated records. Every
+/// other checksum covers only its own record, so identical content yields identical bytes, which
+/// backups can deduplicate.
 #[derive(Debug, Default)]
 struct Checksums {
     all: u64,
 }
 
 impl Checksums {
-    /// Returns the checksum of the next record, excluding the header's last eight bytes (the checksum field).
+    /// Returns the checksum of the next record, excluding the header's last eight bytes (the
+    /// checksum field).
     fn of(&mut self, header: &[u8; HEADER_BYTES], data: &[u8]) -> u64 {
         let is_last = header[..8] == END.to_le_bytes();
         let seed = XxHash3_64::oneshot_with_seed(if is_last { self.all } else { 0 }, &header[..24]);
@@ -309,7 +316,8 @@ mod tests {
     #[test]
     fn detects_missing_repeated_and_reordered_records() {
         let good = encode_records(&RECORDS);
-        for order in [&[0, 2, 3, 4][..], &[0, 1, 1, 2, 3, 4], &[0, 2, 1, 3, 4], &[1, 2, 3, 4], &[0, 1, 2, 4]]
+        for order in
+            [&[0, 2, 3, 4][..], &[0, 1, 1, 2, 3, 4], &[0, 2, 1, 3, 4], &[1, 2, 3, 4], &[0, 1, 2, 4]]
         {
             let stream: Vec<u8> = order.iter().flat_map(|at| good[*at].clone()).collect();
             assert!(matches!(read_all(&stream), Err(StreamError::Checksum { .. })), "{order:?}");

@@ -43,11 +43,11 @@ const LOOP_CTL_REMOVE: u32 = 0x4C81;
 const LOOP_CTL_GET_FREE: u32 = 0x4C82;
 /// `LO_FLAGS_AUTOCLEAR`: detach the device when its last user closes it.
 const AUTOCLEAR: u32 = 4;
-/// `LO_FLAGS_DIRECT_IO`: bypass the page cache of the underlying file system. The kernel ignores the flag
-/// where it is unsupported.
+/// `LO_FLAGS_DIRECT_IO`: bypass the page cache of the underlying file system. The kernel ignores
+/// the flag where it is unsupported.
 const DIRECT_IO: u32 = 16;
-/// Logical block size of the loop device. It equals the ext4 block size, at which every disk supports direct
-/// I/O.
+/// Logical block size of the loop device. It equals the ext4 block size, at which every disk
+/// supports direct I/O.
 const DEVICE_BLOCK_BYTES: u32 = 4096;
 
 /// Takes a write lease, which the kernel grants only if the file isn't open elsewhere (fcntl(2)).
@@ -55,15 +55,16 @@ pub(crate) fn is_only_opener(file: &File) -> bool {
     const F_SETSIG: c_int = 10;
 
     // SAFETY: both commands take an integer.
-    let fcntl = |command, argument: c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } == 0;
+    let fcntl =
+        |command, argument: c_int| unsafe { libc::fcntl(file.as_raw_fd(), command, argument) } == 0;
     // A broken lease would otherwise send SIGIO, which is fatal.
     fcntl(F_SETSIG, libc::SIGURG)
         && fcntl(libc::F_SETLEASE, libc::F_WRLCK)
         && fcntl(libc::F_SETLEASE, libc::F_UNLCK)
 }
 
-/// Returns the number of a loop device that was free at the time of the call. The kernel creates one if
-/// necessary.
+/// Returns the number of a loop device that was free at the time of the call. The kernel creates
+/// one if necessary.
 pub(crate) fn free_loop_device(control: &File) -> Result<u32> {
     // SAFETY: LOOP_CTL_GET_FREE takes no argument.
     let number = unsafe { ioctl(control, LOOP_CTL_GET_FREE, null_mut()) }?;
@@ -82,7 +83,8 @@ pub(crate) fn remove_loop_device(control: &File, number: u32) -> Result<()> {
     unsafe { ioctl(control, LOOP_CTL_REMOVE, without_provenance_mut(number as usize)) }.map(drop)
 }
 
-/// Attaches a disk image to a loop device. Fails with `EBUSY` if another process claimed the device first.
+/// Attaches a disk image to a loop device. Fails with `EBUSY` if another process claimed the device
+/// first.
 pub(crate) fn attach(device: &File, image: &File) -> Result<()> {
     let image = u32::try_from(image.as_raw_fd()).map_err(|_| Errno::BADF)?;
     let flags = AUTOCLEAR | DIRECT_IO;
@@ -133,11 +135,12 @@ pub(crate) fn trim(dir: &File, start_bytes: u64) -> Result<()> {
     // The start, the length, and the size of the smallest extent that is worth discarding.
     let mut range = [start_bytes, u64::MAX, 0];
     // SAFETY: FITRIM reads and writes an `fstrim_range`, which lives through the call.
-    unsafe { ioctl(dir, opcode::read_write::<[u64; 3]>(b'X', 121), (&raw mut range).cast()) }.map(drop)
+    unsafe { ioctl(dir, opcode::read_write::<[u64; 3]>(b'X', 121), (&raw mut range).cast()) }
+        .map(drop)
 }
 
-/// Flushes the file system that contains `dir` and blocks all writes to it. Fails with `EBUSY` if it is
-/// already frozen.
+/// Flushes the file system that contains `dir` and blocks all writes to it. Fails with `EBUSY` if
+/// it is already frozen.
 pub(crate) fn freeze(dir: &File) -> Result<()> {
     // SAFETY: FIFREEZE ignores its argument.
     unsafe { ioctl(dir, opcode::read_write::<c_int>(b'X', 119), null_mut()) }.map(drop)
@@ -155,7 +158,8 @@ pub(crate) fn resize_ext4(dir: &File, mut blocks: u64) -> Result<()> {
     unsafe { ioctl(dir, opcode::write::<u64>(b'f', 16), (&raw mut blocks).cast()) }.map(drop)
 }
 
-/// Returns a byte for each of a file's `pages`, whose lowest bit is set if the page is cached (mincore(2)).
+/// Returns a byte for each of a file's `pages`, whose lowest bit is set if the page is cached
+/// (mincore(2)).
 pub(crate) fn resident_pages(file: &File, pages: Range<usize>) -> io::Result<Vec<u8>> {
     const PAGE_BYTES: usize = 4096;
 
@@ -163,10 +167,17 @@ pub(crate) fn resident_pages(file: &File, pages: Range<usize>) -> io::Result<Vec
     let length = pages.len() * PAGE_BYTES;
     let mut resident = vec![0; pages.len()];
 
-    // SAFETY: the kernel chooses an unused address, which is never accessed. `resident` has a byte for each page.
+    // SAFETY: the kernel chooses an unused address, which is never accessed. `resident` has a byte
+    // for each page.
     unsafe {
-        let start =
-            libc::mmap(null_mut(), length, libc::PROT_NONE, libc::MAP_PRIVATE, file.as_raw_fd(), offset);
+        let start = libc::mmap(
+            null_mut(),
+            length,
+            libc::PROT_NONE,
+            libc::MAP_PRIVATE,
+            file.as_raw_fd(),
+            offset,
+        );
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }

@@ -1,7 +1,7 @@
 //! The receiving side of a volume transfer: builds a copy of the volume, round by round.
 //!
-//! The stream is untrusted: the volume's disk image never exceeds its size limit, and nothing is written
-//! beyond its end. The image must not be mounted before the transfer is finished.
+//! The stream is untrusted: the volume's disk image never exceeds its size limit, and nothing is
+//! written beyond its end. The image must not be mounted before the transfer is finished.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -32,8 +32,8 @@ pub enum ApplyError {
     Round { found: u64, expected: u64 },
     #[error("volume size of {size_bytes} bytes exceeds the limit of {max_bytes} bytes")]
     TooLarge { size_bytes: u64, max_bytes: u64 },
-    /// The volume's last changed blocks, which the sender sends while the volume is frozen, have not been
-    /// received.
+    /// The volume's last changed blocks, which the sender sends while the volume is frozen, have
+    /// not been received.
     #[error("volume image {image} is incomplete: the source has not sent the final round")]
     Incomplete { image: PathBuf },
     /// The local copy of the volume could not be written.
@@ -44,7 +44,8 @@ pub enum ApplyError {
     Poisoned,
 }
 
-/// Receives a volume from another node, in rounds of changed blocks, and writes it to a disk image file.
+/// Receives a volume from another node, in rounds of changed blocks, and writes it to a disk image
+/// file.
 #[derive(Debug)]
 pub struct BlockReceiver {
     image: ImageWriter,
@@ -58,8 +59,8 @@ pub struct BlockReceiver {
 }
 
 impl BlockReceiver {
-    /// Starts receiving a volume of at most `max_bytes` into a new file. The file is not a valid volume
-    /// until [`BlockReceiver::finish`] returns, so delete it after a failure or a crash.
+    /// Starts receiving a volume of at most `max_bytes` into a new file. The file is not a valid
+    /// volume until [`BlockReceiver::finish`] returns, so delete it after a failure or a crash.
     ///
     /// # Errors
     /// Fails if the file already exists or can't be created.
@@ -68,7 +69,12 @@ impl BlockReceiver {
     }
 
     /// Continues a transfer into an existing image.
-    pub(crate) fn at_round(image: ImageWriter, undo: Option<UndoLog>, max_bytes: u64, rounds: u64) -> Self {
+    pub(crate) fn at_round(
+        image: ImageWriter,
+        undo: Option<UndoLog>,
+        max_bytes: u64,
+        rounds: u64,
+    ) -> Self {
         Self { image, undo, max_bytes, rounds, complete: false, poisoned: false, is_paced: false }
     }
 
@@ -76,10 +82,12 @@ impl BlockReceiver {
         self.is_paced = is_paced;
     }
 
-    /// Writes one round of changed blocks to the volume's disk image, without reading past the round's end.
+    /// Writes one round of changed blocks to the volume's disk image, without reading past the
+    /// round's end.
     ///
     /// # Errors
-    /// Fails if the stream is corrupt or invalid, or the image can't be written. The copy is then unusable.
+    /// Fails if the stream is corrupt or invalid, or the image can't be written. The copy is then
+    /// unusable.
     pub fn apply(&mut self, round: impl Read) -> Result<VolumeRoundStats, ApplyError> {
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(ApplyError::Poisoned);
@@ -90,7 +98,9 @@ impl BlockReceiver {
             match records.next()? {
                 StreamRecord::Start { .. } => return invalid_stream("duplicate start record"),
                 StreamRecord::End { complete } => break complete,
-                record @ (StreamRecord::Data { .. } | StreamRecord::Hole { .. }) => self.write(record)?,
+                record @ (StreamRecord::Data { .. } | StreamRecord::Hole { .. }) => {
+                    self.write(record)?
+                }
             }
         };
 
@@ -114,8 +124,8 @@ impl BlockReceiver {
         Ok(self.image.sync()?)
     }
 
-    /// Whether the last round of blocks applied was the final one, sent while the volume was frozen, so that
-    /// the copy is complete.
+    /// Whether the last round of blocks applied was the final one, sent while the volume was
+    /// frozen, so that the copy is complete.
     pub(crate) fn is_complete(&self) -> bool {
         self.complete && !self.poisoned
     }
@@ -166,8 +176,8 @@ impl BlockReceiver {
         Ok(self.image.set_len(size_bytes)?)
     }
 
-    /// Syncs the received volume blocks to disk after every pre-copy round but the final one, so that little
-    /// is left to sync while the container is frozen.
+    /// Syncs the received volume blocks to disk after every pre-copy round but the final one, so
+    /// that little is left to sync while the container is frozen.
     fn sync_precopy_round(&mut self) -> Result<(), VolumeIoError> {
         if self.complete {
             return Ok(());
@@ -190,7 +200,8 @@ mod tests {
     const START: StreamRecord<'static> = StreamRecord::Start { round: 0, size_bytes: SIZE };
     const BLOCK: &[u8] = &[1; 4096];
 
-    /// Applies records to a new receiver with a 2 MiB limit. Returns the result and the copy's length.
+    /// Applies records to a new receiver with a 2 MiB limit. Returns the result and the copy's
+    /// length.
     fn apply_records(records: &[StreamRecord<'_>]) -> (Result<VolumeRoundStats, ApplyError>, u64) {
         let place = tempfile::tempdir().unwrap();
         let path = place.path().join("copy");
@@ -207,7 +218,8 @@ mod tests {
     #[test]
     fn valid_records_are_applied() {
         let data = StreamRecord::Data { offset: SIZE - 4096, data: BLOCK };
-        let (summary, length) = apply_records(&[START, data, StreamRecord::Hole { offset: 0, bytes: SIZE }]);
+        let (summary, length) =
+            apply_records(&[START, data, StreamRecord::Hole { offset: 0, bytes: SIZE }]);
         let summary = summary.unwrap();
         assert_eq!((summary.data_bytes, summary.hole_bytes, length), (4096, SIZE, SIZE));
     }
@@ -248,7 +260,9 @@ mod tests {
             assert!(matches!(target.finish(), Err(ApplyError::Incomplete { .. })));
             let mut stream = Vec::new();
             let mut writer = RecordWriter::new(&mut stream);
-            writer.write(StreamRecord::Start { round: u64::from(complete), size_bytes: SIZE }).unwrap();
+            writer
+                .write(StreamRecord::Start { round: u64::from(complete), size_bytes: SIZE })
+                .unwrap();
             writer.finish(complete).unwrap();
             target.apply(&stream[..]).unwrap();
         }

@@ -1,14 +1,17 @@
-//! A private ftrace instance that records the completed requests of one block device (the kernel's trace/ftrace.rst).
+//! A private ftrace instance that records the completed requests of one block device (the kernel's
+//! trace/ftrace.rst).
 //!
-//! The tracepoint is `block:block_rq_complete`. `block_rq_issue` would fire before the data is in the image: a block read in
-//! between would be stale, and never reported again. perf samples and BPF programs aren't used, because Linux 7.3 skips them
-//! for some hits of a tracepoint without counting a loss.
+//! The tracepoint is `block:block_rq_complete`. `block_rq_issue` would fire before the data is in
+//! the image: a block read in between would be stale, and never reported again. perf samples and
+//! BPF programs aren't used, because Linux 7.3 skips them for some hits of a tracepoint without
+//! counting a loss.
 //!
-//! An instance is a directory in tracefs, so it outlives a killed process. Two things limit the damage:
+//! An instance is a directory in tracefs, so it outlives a killed process. Two things limit the
+//! damage:
 //!
 //! - When `free_buffer` is closed, the kernel stops recording and frees the ring buffers.
-//! - The kernel refuses to remove an instance that has an open file. So [`remove_stale_traces`] can try to remove every
-//!   instance with our prefix, even if several agents share the kernel.
+//! - The kernel refuses to remove an instance that has an open file. So [`remove_stale_traces`] can
+//!   try to remove every instance with our prefix, even if several agents share the kernel.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -25,29 +28,29 @@ use crate::mount::detached;
 const INSTANCE_PREFIX: &str = "dray-volume-";
 const EVENT: &str = "events/block/block_rq_complete";
 
-/// Sector size in bytes: the unit of the block tracepoint and of a block device's I/O counters, whatever the
-/// device's block size.
+/// Sector size in bytes: the unit of the block tracepoint and of a block device's I/O counters,
+/// whatever the device's block size.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
 /// A completed I/O request that changed a block device's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BlockRequest {
     pub(crate) sectors: Range<u64>,
-    /// Whether the block I/O request is a discard. All others, including write-zeroes, count as writes, as in
-    /// the device's I/O counters.
+    /// Whether the block I/O request is a discard. All others, including write-zeroes, count as
+    /// writes, as in the device's I/O counters.
     pub(crate) is_discard: bool,
 }
 
-/// Records a block device's completed I/O requests with ftrace until dropped. Dropping it waits for RCU grace
-/// periods, which takes tens of milliseconds.
+/// Records a block device's completed I/O requests with ftrace until dropped. Dropping it waits for
+/// RCU grace periods, which takes tens of milliseconds.
 #[derive(Debug)]
 pub(crate) struct BlockTrace {
     pipe: File,
     /// The start of a line from `trace_pipe` whose end hasn't been read yet.
     unparsed: Vec<u8>,
     _free_buffer: File,
-    /// The ftrace instance. Declared last so that it is dropped last: the kernel removes it only once its
-    /// files are closed.
+    /// The ftrace instance. Declared last so that it is dropped last: the kernel removes it only
+    /// once its files are closed.
     #[cfg_attr(not(test), expect(dead_code, reason = "it is kept for its destructor"))]
     instance: Instance,
 }
@@ -58,13 +61,14 @@ struct Instance {
     path: String,
 }
 
-/// Removes the ftrace instances that killed agent processes have left behind. Instances in use are left
-/// alone.
+/// Removes the ftrace instances that killed agent processes have left behind. Instances in use are
+/// left alone.
 ///
 /// # Errors
 /// Fails if tracefs can't be mounted or listed.
 pub fn remove_stale_traces() -> io::Result<()> {
-    let instances = lock_instances(&detached("tracefs", None, &[])?, FlockOperation::LockExclusive)?;
+    let instances =
+        lock_instances(&detached("tracefs", None, &[])?, FlockOperation::LockExclusive)?;
     for entry in Dir::read_from(&instances)? {
         let entry = entry?;
         if entry.file_name().to_bytes().starts_with(INSTANCE_PREFIX.as_bytes()) {
@@ -78,17 +82,18 @@ pub fn remove_stale_traces() -> io::Result<()> {
     Ok(())
 }
 
-/// Locks tracefs's `instances` directory. The lock keeps [`remove_stale_traces`] from removing a new ftrace
-/// instance before its creator has opened a file in it.
+/// Locks tracefs's `instances` directory. The lock keeps [`remove_stale_traces`] from removing a
+/// new ftrace instance before its creator has opened a file in it.
 fn lock_instances(tracefs: &OwnedFd, operation: FlockOperation) -> io::Result<OwnedFd> {
-    let instances = openat(tracefs, "instances", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let instances =
+        openat(tracefs, "instances", OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::retry_on_intr(|| flock(&instances, operation))?;
     Ok(instances)
 }
 
 impl BlockTrace {
-    /// Starts tracing all I/O requests of a block device except reads, into a ring buffer of `buffer_kib` per
-    /// CPU.
+    /// Starts tracing all I/O requests of a block device except reads, into a ring buffer of
+    /// `buffer_kib` per CPU.
     pub(crate) fn start(device: u64, buffer_kib: u32) -> io::Result<Self> {
         remove_stale_traces()?;
         let tracefs = detached("tracefs", None, &[])?;
@@ -103,22 +108,27 @@ impl BlockTrace {
         instance.set("buffer_size_kb", &buffer_kib.to_string())?;
         // The filter uses the kernel's internal device number encoding, not that of stat(2).
         let number = major(device) << 20 | minor(device);
-        instance.set(&format!("{EVENT}/filter"), &format!("dev == {number} && !(rwbs ~ \"R*\")"))?;
+        instance
+            .set(&format!("{EVENT}/filter"), &format!("dev == {number} && !(rwbs ~ \"R*\")"))?;
         let pipe = instance.open("trace_pipe", OFlags::RDONLY | OFlags::NONBLOCK)?;
         instance.set(&format!("{EVENT}/enable"), "1")?;
         Ok(Self { pipe, unparsed: Vec::new(), _free_buffer: free_buffer, instance })
     }
 
-    /// Calls `each` for every block I/O request traced since the last call. Other trace lines, such as buffer
-    /// overrun notices, are skipped, because comparing with the device's I/O counters reveals every loss
-    /// anyway.
+    /// Calls `each` for every block I/O request traced since the last call. Other trace lines, such
+    /// as buffer overrun notices, are skipped, because comparing with the device's I/O counters
+    /// reveals every loss anyway.
     pub(crate) fn drain(&mut self, each: impl FnMut(BlockRequest)) -> io::Result<()> {
         match self.pipe.read_to_end(&mut self.unparsed) {
             Err(cause) if cause.kind() != io::ErrorKind::WouldBlock => return Err(cause),
             Ok(_) | Err(_) => {}
         }
-        let complete = self.unparsed.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-        String::from_utf8_lossy(&self.unparsed[..complete]).lines().filter_map(parse).for_each(each);
+        let complete =
+            self.unparsed.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+        String::from_utf8_lossy(&self.unparsed[..complete])
+            .lines()
+            .filter_map(parse)
+            .for_each(each);
         self.unparsed.drain(..complete);
         Ok(())
     }
@@ -131,8 +141,8 @@ impl BlockTrace {
 }
 
 impl Instance {
-    /// Creates an ftrace instance under the first free numbered name. Naming it after the PID wouldn't be
-    /// unique: agents in different PID namespaces share one tracefs.
+    /// Creates an ftrace instance under the first free numbered name. Naming it after the PID
+    /// wouldn't be unique: agents in different PID namespaces share one tracefs.
     fn create(tracefs: OwnedFd) -> io::Result<Self> {
         let mut number = 0_u32;
         loop {
@@ -148,9 +158,9 @@ impl Instance {
     fn open(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let path = format!("{}/{name}", self.path);
         let opened = openat(&self.tracefs, &path, flags | OFlags::CLOEXEC, Mode::empty());
-        opened
-            .map(File::from)
-            .map_err(|cause| io::Error::new(cause.kind(), format!("failed to open {path}: {cause}")))
+        opened.map(File::from).map_err(|cause| {
+            io::Error::new(cause.kind(), format!("failed to open {path}: {cause}"))
+        })
     }
 
     fn set(&self, name: &str, value: &str) -> io::Result<()> {
@@ -163,23 +173,24 @@ impl Instance {
 
 impl Drop for Instance {
     fn drop(&mut self) {
-        // Under the lock, because the name may have been freed and taken again since the files were closed. If this fails, the
-        // next `remove_stale_traces` removes the instance.
+        // Under the lock, because the name may have been freed and taken again since the files were
+        // closed. If this fails, the next `remove_stale_traces` removes the instance.
         if let Ok(_lock) = lock_instances(&self.tracefs, FlockOperation::LockExclusive) {
             let _ = unlinkat(&self.tracefs, &self.path, AtFlags::REMOVEDIR);
         }
     }
 }
 
-/// Parses an ftrace line such as `block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]`. A flush has no sectors,
-/// and yields `None`.
+/// Parses an ftrace line such as `block_rq_complete: 7,0 WS () 2048 + 8 be,0,4 [0]`. A flush has no
+/// sectors, and yields `None`.
 fn parse(line: &str) -> Option<BlockRequest> {
     let (head, tail) = line.split_once(" () ")?;
     let (first, rest) = tail.split_once(" + ")?;
     let first: u64 = first.parse().ok()?;
     let count: u32 = rest.split(' ').next()?.parse().ok()?;
-    let end =
-        first.checked_add(count.into()).filter(|end| *end > first && *end <= u64::MAX / SECTOR_BYTES)?;
+    let end = first
+        .checked_add(count.into())
+        .filter(|end| *end > first && *end <= u64::MAX / SECTOR_BYTES)?;
     Some(BlockRequest { sectors: first..end, is_discard: head.rsplit(' ').next()?.contains('D') })
 }
 

@@ -1,5 +1,5 @@
-//! Tracks which blocks of a block device are written, using ftrace, and audits that against the device's I/O
-//! counters to detect missed writes.
+//! Tracks which blocks of a block device are written, using ftrace, and audits that against the
+//! device's I/O counters to detect missed writes.
 //!
 //! ```text
 //! request completes -> trace record -> device counter -> the writer is woken        (the kernel's order)
@@ -7,13 +7,14 @@
 //!                           '--> blocks, and sectors tracked  ==?  sectors counted
 //! ```
 //!
-//! The trace isn't trusted. Because a request is traced before it is counted, a trace that is drained *after* the counters were
-//! read has at least as many sectors as they show. If it has fewer, records were lost. While the device is busy, newer records
-//! can hide such a loss for a moment. While its file system is frozen nothing is written, so the numbers must be equal, and
+//! The trace isn't trusted. Because a request is traced before it is counted, a trace that is
+//! drained *after* the counters were read has at least as many sectors as they show. If it has
+//! fewer, records were lost. While the device is busy, newer records can hide such a loss for a
+//! moment. While its file system is frozen nothing is written, so the numbers must be equal, and
 //! equality proves that every write was seen.
 //!
-//! ext4 keeps discarding free blocks while it is frozen. Discards must match exactly whenever the device is
-//! idle; otherwise all that were counted before the drain must be tracked.
+//! ext4 keeps discarding free blocks while it is frozen. Discards must match exactly whenever the
+//! device is idle; otherwise all that were counted before the drain must be tracked.
 
 use std::fmt;
 use std::io;
@@ -30,18 +31,18 @@ use crate::trace::{BlockTrace, SECTOR_BYTES};
 /// Size of the per-CPU trace ring buffer, which holds about 9,000 records.
 pub(crate) const TRACE_BUFFER_KIB: u32 = 512;
 
-/// How often the ftrace buffer of block writes is read in the background. It could otherwise overflow,
-/// because a pre-copy round may take minutes.
+/// How often the ftrace buffer of block writes is read in the background. It could otherwise
+/// overflow, because a pre-copy round may take minutes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Number of attempts to match the traced block writes with the device's I/O counters, and the delay between
-/// them. Retries are needed because an ftrace record is briefly invisible if an interrupt wrote it while
-/// another record was being written.
+/// Number of attempts to match the traced block writes with the device's I/O counters, and the
+/// delay between them. Retries are needed because an ftrace record is briefly invisible if an
+/// interrupt wrote it while another record was being written.
 const AUDIT_ATTEMPTS: usize = 3;
 const AUDIT_PAUSE: Duration = Duration::from_millis(1);
 
-/// Maximum number of attempts to read a block device's I/O counters at a moment when no request completes, to
-/// get an exact baseline. Each takes a few microseconds.
+/// Maximum number of attempts to read a block device's I/O counters at a moment when no request
+/// completes, to get an exact baseline. Each takes a few microseconds.
 const BASELINE_ATTEMPTS: usize = 1000;
 
 /// An error while tracking the writes to a block device.
@@ -49,7 +50,8 @@ const BASELINE_ATTEMPTS: usize = 1000;
 pub enum TrackError {
     /// The ftrace instance that records block writes can't be created or read.
     #[error(
-        "failed to trace block:block_rq_complete (requires CAP_SYS_ADMIN, tracefs and CONFIG_EVENT_TRACING)"
+        "failed to trace block:block_rq_complete (requires CAP_SYS_ADMIN, tracefs and \
+         CONFIG_EVENT_TRACING)"
     )]
     Trace(#[source] io::Error),
     /// The block device's I/O counters can't be read.
@@ -59,8 +61,8 @@ pub enum TrackError {
     Thread(#[source] io::Error),
 }
 
-/// Evidence that block writes may have been missed: ftrace and the device's I/O counters disagree on how much
-/// was written since tracking started, or since the last such mismatch.
+/// Evidence that block writes may have been missed: ftrace and the device's I/O counters disagree
+/// on how much was written since tracking started, or since the last such mismatch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrackingGap {
     /// Sectors written and discarded according to ftrace.
@@ -80,10 +82,11 @@ pub(crate) enum Activity {
 #[derive(Debug)]
 pub(crate) struct TrackedChanges {
     pub(crate) blocks: BlockSet,
-    /// Set if the traced writes don't match the device's I/O counters, in which case any other block may have
-    /// changed too.
+    /// Set if the traced writes don't match the device's I/O counters, in which case any other
+    /// block may have changed too.
     pub(crate) gap: Option<TrackingGap>,
-    /// The block device's I/O counters at that time. `blocks` covers at least the requests that they include.
+    /// The block device's I/O counters at that time. `blocks` covers at least the requests that
+    /// they include.
     pub(crate) counters: Sectors,
 }
 
@@ -101,8 +104,8 @@ struct State {
     tracked: Sectors,
 }
 
-/// The sectors written and discarded since the baseline, from three readings in this order: the block
-/// device's I/O counters, the ftrace records, and the counters again.
+/// The sectors written and discarded since the baseline, from three readings in this order: the
+/// block device's I/O counters, the ftrace records, and the counters again.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     before: Sectors,
@@ -125,8 +128,8 @@ impl WriteTracker {
         Ok(Self(state))
     }
 
-    /// Returns the blocks that changed since the last call, and checks against the device's I/O counters that
-    /// no write was missed.
+    /// Returns the blocks that changed since the last call, and checks against the device's I/O
+    /// counters that no write was missed.
     pub(crate) fn take(&self, activity: Activity) -> Result<TrackedChanges, TrackError> {
         let mut state = lock(&self.0);
         let sample = state.audit(activity)?;
@@ -149,7 +152,8 @@ impl WriteTracker {
 }
 
 /// Keeps reading block write events from ftrace on a background thread. The thread outlives the
-/// [`WriteTracker`], so that a frozen task never waits for the slow teardown of the ftrace instance.
+/// [`WriteTracker`], so that a frozen task never waits for the slow teardown of the ftrace
+/// instance.
 fn keep_draining(state: &Arc<Mutex<State>>) {
     while Arc::strong_count(state) > 1 {
         // The next `take` reports a persistent error, and its audit detects any lost records.
@@ -166,7 +170,8 @@ impl State {
     fn drain(&mut self) -> Result<(), TrackError> {
         let Self { trace, blocks, tracked, .. } = self;
         let drained = trace.drain(|request| {
-            let sum = if request.is_discard { &mut tracked.discarded } else { &mut tracked.written };
+            let sum =
+                if request.is_discard { &mut tracked.discarded } else { &mut tracked.written };
             *sum += (request.sectors.end - request.sectors.start).cast_signed();
             blocks.insert(request.sectors.start * SECTOR_BYTES..request.sectors.end * SECTOR_BYTES);
         });
@@ -181,8 +186,8 @@ impl State {
         Ok(Sample { before, tracked: self.tracked, after })
     }
 
-    /// Compares the traced writes with the block device's I/O counters, retrying a few times. Returns the
-    /// first sample in which they agree, or else the last one.
+    /// Compares the traced writes with the block device's I/O counters, retrying a few times.
+    /// Returns the first sample in which they agree, or else the last one.
     fn audit(&mut self, activity: Activity) -> Result<Sample, TrackError> {
         let mut sample = self.sample()?;
         for _ in 1..AUDIT_ATTEMPTS {
@@ -195,9 +200,9 @@ impl State {
         Ok(sample)
     }
 
-    /// Restarts the comparison of traced writes with the device's I/O counters from the current counter
-    /// values, at a moment when no request completes. If there is no such moment, this baseline is too low,
-    /// which causes a needless mismatch later but can't hide a missed write.
+    /// Restarts the comparison of traced writes with the device's I/O counters from the current
+    /// counter values, at a moment when no request completes. If there is no such moment, this
+    /// baseline is too low, which causes a needless mismatch later but can't hide a missed write.
     fn reset_baseline(&mut self) -> Result<(), TrackError> {
         let mut sample = self.sample()?;
         for _ in 1..BASELINE_ATTEMPTS {
@@ -217,7 +222,8 @@ impl Sample {
         let Self { before, tracked, after } = *self;
         let is_behind = tracked.written < before.written || tracked.discarded < before.discarded;
         let is_ahead = after.is_idle && tracked.discarded > after.sectors.discarded;
-        let is_exact = before.written == tracked.written && tracked.written == after.sectors.written;
+        let is_exact =
+            before.written == tracked.written && tracked.written == after.sectors.written;
         let has_gap = is_behind || is_ahead || (activity == Activity::Frozen && !is_exact);
         has_gap.then_some(TrackingGap { tracked, counted: after.sectors })
     }
@@ -242,7 +248,8 @@ impl WriteTracker {
         action();
     }
 
-    /// Runs `action` with ftrace recording turned off, so that its block writes are silently missed.
+    /// Runs `action` with ftrace recording turned off, so that its block writes are silently
+    /// missed.
     pub(crate) fn without_recording(&self, action: impl FnOnce()) {
         lock(&self.0).trace.set_recording(false);
         action();

@@ -1,8 +1,9 @@
 //! The undo log, which lets a replica be updated in place without giving up its last snapshot.
 //!
-//! A block's old content is on disk in the log before the block is first overwritten. So a commit only
-//! deletes the log, however much has changed, and fits into a migration's freeze. Holes are punched
-//! after the commit instead, or deleting a large file would need that much space for the log.
+//! A block's old content is on disk in the log before the block is first overwritten. So a commit
+//! only deletes the log, however much has changed, and fits into a migration's freeze. Holes are
+//! punched after the commit instead, or deleting a large file would need that much space for the
+//! log.
 //!
 //! The log is a round of [`crate::stream`] without an end.
 
@@ -39,7 +40,8 @@ pub(crate) struct UndoLog {
 /// Restores the snapshot that `image` held when the log was created. Idempotent.
 pub(crate) fn roll_back(log: &Path, image: &Path) -> Result<(), VolumeIoError> {
     let mut image = ImageWriter::open(image)?;
-    let mut records = RecordReader::new(BufReader::new(File::open(log).map_err(failed("open", log))?));
+    let mut records =
+        RecordReader::new(BufReader::new(File::open(log).map_err(failed("open", log))?));
     loop {
         match records.next() {
             Ok(StreamRecord::Start { size_bytes, .. }) => image.set_len(size_bytes)?,
@@ -98,7 +100,10 @@ impl UndoLog {
         let batch = take(&mut self.batch);
         self.batch_bytes = 0;
 
-        self.save(image, batch.iter().map(|(offset, data)| *offset..offset + data.len() as u64).collect())?;
+        self.save(
+            image,
+            batch.iter().map(|(offset, data)| *offset..offset + data.len() as u64).collect(),
+        )?;
         for (offset, data) in batch {
             image.write(StreamRecord::Data { offset, data: &data })?;
         }
@@ -106,7 +111,11 @@ impl UndoLog {
     }
 
     /// Makes it safe to change `blocks`.
-    pub(crate) fn save(&mut self, image: &ImageWriter, mut blocks: BlockSet) -> Result<(), VolumeIoError> {
+    pub(crate) fn save(
+        &mut self,
+        image: &ImageWriter,
+        mut blocks: BlockSet,
+    ) -> Result<(), VolumeIoError> {
         blocks.subtract(&self.saved);
         if blocks.is_empty() {
             return Ok(());

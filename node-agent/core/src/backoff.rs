@@ -1,23 +1,27 @@
 //! Restart policy and exponential backoff between container restarts.
 
-use dray_model::spec::{RestartMode, RestartPolicy};
-use dray_model::task::Exit;
 use std::time::Duration;
 
-/// Returns the delay before restarting a container after the given number of consecutive exits. The delay
-/// doubles from `policy.backoff` up to `policy.backoff_max`.
+use dray_model::spec::{RestartMode, RestartPolicy};
+use dray_model::task::Exit;
+
+/// Returns the delay before restarting a container after the given number of consecutive exits. The
+/// delay doubles from `policy.backoff` up to `policy.backoff_max`.
 pub fn delay(policy: &RestartPolicy, consecutive_exits: u32) -> Duration {
     let doublings = consecutive_exits.saturating_sub(1).min(31);
     policy.backoff.saturating_mul(1 << doublings).min(policy.backoff_max)
 }
 
-/// Returns when a container's restart backoff that started at `since_ms` ends, in Unix milliseconds.
+/// Returns when a container's restart backoff that started at `since_ms` ends, in Unix
+/// milliseconds.
 pub(crate) fn restart_at_ms(policy: &RestartPolicy, consecutive_exits: u32, since_ms: u64) -> u64 {
-    since_ms.saturating_add(u64::try_from(delay(policy, consecutive_exits).as_millis()).unwrap_or(u64::MAX))
+    since_ms.saturating_add(
+        u64::try_from(delay(policy, consecutive_exits).as_millis()).unwrap_or(u64::MAX),
+    )
 }
 
-/// Whether the restart policy restarts a container after this exit. `unhealthy` means that the container was
-/// stopped because its health check failed.
+/// Whether the restart policy restarts a container after this exit. `unhealthy` means that the
+/// container was stopped because its health check failed.
 pub fn should_restart(policy: &RestartPolicy, exit: &Exit, unhealthy: bool) -> bool {
     match policy.mode {
         RestartMode::Always => true,
@@ -55,7 +59,11 @@ mod tests {
         for (mode, after_success, after_failure) in table {
             assert_eq!(should_restart(&policy(mode), &exit(0), false), after_success, "{mode:?}");
             assert_eq!(should_restart(&policy(mode), &exit(1), false), after_failure, "{mode:?}");
-            assert_eq!(should_restart(&policy(mode), &exit(0), true), after_failure, "{mode:?}, unhealthy");
+            assert_eq!(
+                should_restart(&policy(mode), &exit(0), true),
+                after_failure,
+                "{mode:?}, unhealthy"
+            );
         }
     }
 }

@@ -1,17 +1,18 @@
 //! Adaptive compression: compresses a stream only when that raises its throughput.
 //!
 //! Compression and sending are pipelined, so the slower stage sets the throughput:
-//! `min(compressor, link / ratio)`. While compression is off, an occasional probe chunk is compressed to keep
-//! the estimates current.
+//! `min(compressor, link / ratio)`. While compression is off, an occasional probe chunk is
+//! compressed to keep the estimates current.
 
-use crate::rate::rate;
 use std::time::Duration;
 
-/// While compression is off, one chunk in this many is still compressed, to measure whether compression would
-/// pay off.
+use crate::rate::rate;
+
+/// While compression is off, one chunk in this many is still compressed, to measure whether
+/// compression would pay off.
 const PROBE_EVERY: u32 = 32;
-/// Minimum throughput with compression, in percent of the throughput without it, for a transfer to use
-/// compression. The margin pays for the CPU time that compression takes from tasks.
+/// Minimum throughput with compression, in percent of the throughput without it, for a transfer to
+/// use compression. The margin pays for the CPU time that compression takes from tasks.
 const MIN_SPEEDUP_PERCENT: u64 = 125;
 
 /// Whether a chunk of transferred data is sent raw or compressed.
@@ -21,7 +22,8 @@ pub enum ChunkEncoding {
     Compressed,
 }
 
-/// Decides whether to compress each chunk of a transfer, from the throughput measured on one stream.
+/// Decides whether to compress each chunk of a transfer, from the throughput measured on one
+/// stream.
 #[derive(Debug, Clone, Default)]
 pub struct AdaptiveCompression {
     /// Network throughput in bytes per second, once measured.
@@ -47,7 +49,8 @@ impl AdaptiveCompression {
         Self { link, ..Self::default() }
     }
 
-    /// Records a sample of network throughput. The connection must have been busy for all of `took`.
+    /// Records a sample of network throughput. The connection must have been busy for all of
+    /// `took`.
     pub fn record_sent(&mut self, bytes: u64, took: Duration) {
         self.link = Some(mean(self.link, rate(bytes, took)));
     }

@@ -1,19 +1,20 @@
-//! Decides how many parallel connections a transfer between nodes uses: adds connections while throughput
-//! improves.
+//! Decides how many parallel connections a transfer between nodes uses: adds connections while
+//! throughput improves.
 //!
-//! Each connection is limited by one encrypting thread, one decrypting thread and one window of data in
-//! flight. Another connection helps only if the link can carry more than that.
+//! Each connection is limited by one encrypting thread, one decrypting thread and one window of
+//! data in flight. Another connection helps only if the link can carry more than that.
+
+use std::time::Duration;
 
 use crate::rate::rate;
-use std::time::Duration;
 
 /// Minimum size of a meaningful throughput sample.
 const SAMPLE_BYTES: u64 = 64 << 20;
-/// Throughput that a transfer must reach after adding a connection, in percent of the previous throughput,
-/// before it opens another.
+/// Throughput that a transfer must reach after adding a connection, in percent of the previous
+/// throughput, before it opens another.
 const MIN_SPEEDUP_PERCENT: u64 = 120;
-/// Default limit on a transfer's parallel connections. The default is further capped at one connection per
-/// `CPUS_PER_CONNECTION` CPUs.
+/// Default limit on a transfer's parallel connections. The default is further capped at one
+/// connection per `CPUS_PER_CONNECTION` CPUs.
 const DEFAULT_MAX_CONNECTIONS: u32 = 4;
 const CPUS_PER_CONNECTION: u32 = 2;
 
@@ -29,10 +30,11 @@ pub struct ConnectionScaler {
 }
 
 impl ConnectionScaler {
-    /// Starts a transfer with one connection. `configured` is the maximum number of connections from the
-    /// node's configuration. A rate-limited transfer never uses more than one.
+    /// Starts a transfer with one connection. `configured` is the maximum number of connections
+    /// from the node's configuration. A rate-limited transfer never uses more than one.
     pub fn new(cpus: u32, configured: Option<u32>, is_limited: bool) -> ConnectionScaler {
-        let most = configured.unwrap_or((cpus / CPUS_PER_CONNECTION).clamp(1, DEFAULT_MAX_CONNECTIONS));
+        let most =
+            configured.unwrap_or((cpus / CPUS_PER_CONNECTION).clamp(1, DEFAULT_MAX_CONNECTIONS));
         ConnectionScaler {
             open: 1,
             max: if is_limited { 1 } else { most },
@@ -42,8 +44,8 @@ impl ConnectionScaler {
         }
     }
 
-    /// Records that all open connections together sent `bytes` in `took`. Returns whether to open another
-    /// connection.
+    /// Records that all open connections together sent `bytes` in `took`. Returns whether to open
+    /// another connection.
     pub fn record_sent(&mut self, bytes: u64, took: Duration) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         self.took = self.took.saturating_add(took);
@@ -53,8 +55,9 @@ impl ConnectionScaler {
         let rate = rate(self.bytes, self.took);
         self.bytes = 0;
         self.took = Duration::ZERO;
-        let worth =
-            self.previous_rate.is_none_or(|before| rate >= before.saturating_mul(MIN_SPEEDUP_PERCENT) / 100);
+        let worth = self
+            .previous_rate
+            .is_none_or(|before| rate >= before.saturating_mul(MIN_SPEEDUP_PERCENT) / 100);
         if !worth {
             self.max = self.open;
             return false;
@@ -75,7 +78,8 @@ impl ConnectionScaler {
 mod tests {
     use super::*;
 
-    /// Checks the final connection count, given the MB/s of one connection (`each`) and of the link.
+    /// Checks the final connection count, given the MB/s of one connection (`each`) and of the
+    /// link.
     fn check(mut connections: ConnectionScaler, each: u64, link: u64, expected: u32) {
         for _ in 0..100 {
             let rate = (each * u64::from(connections.open)).min(link);
@@ -108,7 +112,8 @@ mod tests {
     #[test]
     fn ignores_small_samples() {
         assert!(
-            !ConnectionScaler::new(16, None, false).record_sent(SAMPLE_BYTES - 1, Duration::from_millis(1))
+            !ConnectionScaler::new(16, None, false)
+                .record_sent(SAMPLE_BYTES - 1, Duration::from_millis(1))
         );
     }
 }

@@ -7,63 +7,66 @@
 //!               +- Force, Cancel: timed out; the policy picks one of the two
 //! ```
 //!
-//! Each pre-copy round sends what was dirtied during the previous one, so the remaining data shrinks by the
-//! factor `dirty rate / bandwidth`. If it doesn't shrink, the task's CPU is throttled in steps. If the last
-//! step doesn't help either, a migration that may be canceled is canceled early. After the timeout, the
-//! decision always ends pre-copy, regardless of the measurements.
+//! Each pre-copy round sends what was dirtied during the previous one, so the remaining data
+//! shrinks by the factor `dirty rate / bandwidth`. If it doesn't shrink, the task's CPU is
+//! throttled in steps. If the last step doesn't help either, a migration that may be canceled is
+//! canceled early. After the timeout, the decision always ends pre-copy, regardless of the
+//! measurements.
 //!
-//! The remaining data is expressed as time: how long sending it would take while the task is frozen. That
-//! includes the time to read files to find their changes; see [`estimate`].
+//! The remaining data is expressed as time: how long sending it would take while the task is
+//! frozen. That includes the time to read files to find their changes; see [`estimate`].
 
 mod estimate;
 mod policy;
 mod reason;
 
+use std::borrow::Cow;
+use std::time::Duration;
+
+use dray_model::migration::FreezeTrigger;
+use estimate::Rates;
 pub use estimate::{FileMeasurement, FreezeEstimate, RoundMeasurement};
 pub use policy::PrecopyPolicy;
 
 use crate::rate::{bytes, time};
-use dray_model::migration::FreezeTrigger;
-use estimate::Rates;
-use std::borrow::Cow;
-use std::time::Duration;
 
-/// Minimum freeze time that another pre-copy round must save to be worth running once the downtime budget is
-/// met.
+/// Minimum freeze time that another pre-copy round must save to be worth running once the downtime
+/// budget is met.
 const MIN_ROUND_GAIN: Duration = Duration::from_millis(3);
-/// Maximum number of extra pre-copy rounds to shorten a freeze that already fits the downtime budget.
+/// Maximum number of extra pre-copy rounds to shorten a freeze that already fits the downtime
+/// budget.
 const MAX_EXTRA_ROUNDS: u32 = 4;
-/// A pre-copy round makes progress if the data left to send shrinks to this percentage of the previous
-/// round's.
+/// A pre-copy round makes progress if the data left to send shrinks to this percentage of the
+/// previous round's.
 const SHRINK_PERCENT: u32 = 85;
-/// The successive CPU quotas that slow a task down so that pre-copy converges, in permille of the task's
-/// unthrottled usage.
+/// The successive CPU quotas that slow a task down so that pre-copy converges, in permille of the
+/// task's unthrottled usage.
 const THROTTLE_STEPS: [u32; 7] = [700, 500, 350, 250, 150, 100, 50];
-/// The least that throttling must be able to save. Requests queue up at a throttled server: PostgreSQL's
-/// clients waited 250 to 400 ms for a freeze of 100 ms.
+/// The least that throttling must be able to save. Requests queue up at a throttled server:
+/// PostgreSQL's clients waited 250 to 400 ms for a freeze of 100 ms.
 const MIN_THROTTLE_GAIN: Duration = Duration::from_millis(100);
-/// Time and number of pre-copy rounds without progress, with the task's CPU fully throttled, after which the
-/// migration is canceled.
+/// Time and number of pre-copy rounds without progress, with the task's CPU fully throttled, after
+/// which the migration is canceled.
 const STUCK_TIME: Duration = Duration::from_secs(10);
 const STUCK_ROUNDS: u32 = 3;
-/// Bandwidth to a migration's target node that is assumed until the first measurement, in bytes per second (1
-/// Gbit/s).
+/// Bandwidth to a migration's target node that is assumed until the first measurement, in bytes per
+/// second (1 Gbit/s).
 pub const ASSUMED_BANDWIDTH: u64 = 125_000_000;
 /// Fixed freeze time (everything but sending memory) assumed until a freeze has been measured.
 pub const ASSUMED_FREEZE_OVERHEAD: Duration = Duration::from_millis(50);
-/// Minimum time between reductions of a migrating task's CPU quota when most of the data left to send is
-/// files. A file written in the last second must be read again even if it has not changed since, so the
-/// effect of throttling only shows after that second.
+/// Minimum time between reductions of a migrating task's CPU quota when most of the data left to
+/// send is files. A file written in the last second must be read again even if it has not changed
+/// since, so the effect of throttling only shows after that second.
 const FILES_THROTTLE_INTERVAL: Duration = Duration::from_millis(1500);
 /// Pause between pre-copy rounds that mostly read files.
 const FILES_PAUSE: Duration = Duration::from_millis(100);
-/// Pause between pre-copy rounds while a task waits for the other tasks of its migration group, which are
-/// frozen together.
+/// Pause between pre-copy rounds while a task waits for the other tasks of its migration group,
+/// which are frozen together.
 const GROUP_WAIT_PAUSE: Duration = Duration::from_millis(50);
 /// Pause between pre-copy rounds that find few changes.
 const ROUND_PAUSE: Duration = Duration::from_millis(2);
-/// How long past its own pre-copy timeout a task waits for the other tasks of its migration group, which are
-/// frozen together.
+/// How long past its own pre-copy timeout a task waits for the other tasks of its migration group,
+/// which are frozen together.
 pub const GROUP_GRACE: Duration = Duration::from_secs(30);
 
 /// The next step of the pre-copy loop.
@@ -114,15 +117,16 @@ pub struct PrecopyController {
     starts_over: bool,
     /// Number of times that the task's CPU quota has been reduced so far to make pre-copy converge.
     throttle_steps: usize,
-    /// Time since pre-copy started at which the task's CPU quota was last reduced or, before the first
-    /// reduction, at which the data left to send stopped shrinking.
+    /// Time since pre-copy started at which the task's CPU quota was last reduced or, before the
+    /// first reduction, at which the data left to send stopped shrinking.
     stepped_at: Option<Duration>,
     progress: Option<Progress>,
     /// Whether throttling the task further has been found to cost its clients more than it saves.
     is_throttling_futile: bool,
 }
 
-/// The latest pre-copy round in which the data left to send shrank while the task's CPU was fully throttled.
+/// The latest pre-copy round in which the data left to send shrank while the task's CPU was fully
+/// throttled.
 #[derive(Debug, Clone, Copy)]
 struct Progress {
     remaining: Duration,
@@ -131,8 +135,8 @@ struct Progress {
 }
 
 impl PrecopyController {
-    /// Creates the pre-copy controller for one migration. `bandwidth` is the rate measured by an earlier
-    /// migration to the same node, if any.
+    /// Creates the pre-copy controller for one migration. `bandwidth` is the rate measured by an
+    /// earlier migration to the same node, if any.
     pub fn new(policy: PrecopyPolicy, bandwidth: Option<u64>) -> PrecopyController {
         let rates = Rates::new(bandwidth.unwrap_or(ASSUMED_BANDWIDTH));
         PrecopyController {
@@ -163,7 +167,8 @@ impl PrecopyController {
         self.policy.precopy
     }
 
-    /// Returns the error message for a migration that timed out before the data in `measured` was sent.
+    /// Returns the error message for a migration that timed out before the data in `measured` was
+    /// sent.
     pub fn not_converged_message(&self, measured: &RoundMeasurement) -> String {
         reason::not_converged(self.policy.budget, measured, &self.estimate(measured))
     }
@@ -173,13 +178,14 @@ impl PrecopyController {
         self.policy.timeout
     }
 
-    /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a pre-copy
-    /// round that runs past the timeout.
+    /// Whether the migration is canceled at its timeout. If so, there is no point in finishing a
+    /// pre-copy round that runs past the timeout.
     pub fn cancels_on_timeout(&self) -> bool {
         !self.policy.force
     }
 
-    /// Number of bytes that can be sent within the downtime budget, given a `fixed` freeze overhead.
+    /// Number of bytes that can be sent within the downtime budget, given a `fixed` freeze
+    /// overhead.
     pub fn budget_bytes(&self, fixed: Duration) -> u64 {
         bytes(self.effective_bandwidth(), self.send_budget(fixed))
     }
@@ -193,8 +199,11 @@ impl PrecopyController {
 
     /// Decides the next pre-copy step after a scan for changed memory and files.
     pub fn next(&mut self, measured: &RoundMeasurement, trigger: FreezeTrigger) -> PrecopyDecision {
-        let dirtied_in =
-            if std::mem::take(&mut self.starts_over) { Duration::ZERO } else { measured.dirtied_in };
+        let dirtied_in = if std::mem::take(&mut self.starts_over) {
+            Duration::ZERO
+        } else {
+            measured.dirtied_in
+        };
         let measured = &RoundMeasurement { dirtied_in, ..*measured };
 
         self.rates.update(measured);
@@ -213,21 +222,28 @@ impl PrecopyController {
     }
 
     fn permille(&self) -> u32 {
-        self.throttle_steps.checked_sub(1).and_then(|step| THROTTLE_STEPS.get(step)).copied().unwrap_or(1000)
+        self.throttle_steps
+            .checked_sub(1)
+            .and_then(|step| THROTTLE_STEPS.get(step))
+            .copied()
+            .unwrap_or(1000)
     }
 
-    /// Whether the data left to migrate can be sent within the downtime budget. The freeze's fixed overhead
-    /// is only an estimate and no pre-copy round can reduce it, so sending always gets at least a quarter of
-    /// the budget and an eighth of the overhead. Throttling a task to save less than that isn't worth it.
+    /// Whether the data left to migrate can be sent within the downtime budget. The freeze's fixed
+    /// overhead is only an estimate and no pre-copy round can reduce it, so sending always gets at
+    /// least a quarter of the budget and an eighth of the overhead. Throttling a task to save less
+    /// than that isn't worth it.
     fn fits(&self, estimate: &FreezeEstimate) -> bool {
         estimate.remaining() <= self.send_budget(estimate.fixed)
             || (self.is_throttling_futile && self.is_futile(estimate))
     }
 
-    /// Whether throttling can save too little: a moment, or half of a freeze that misses its budget anyway.
+    /// Whether throttling can save too little: a moment, or half of a freeze that misses its budget
+    /// anyway.
     fn is_futile(&self, estimate: &FreezeEstimate) -> bool {
         let budget = self.policy.budget;
-        let gain_min = if estimate.fixed >= budget { estimate.fixed } else { budget.min(MIN_THROTTLE_GAIN) };
+        let gain_min =
+            if estimate.fixed >= budget { estimate.fixed } else { budget.min(MIN_THROTTLE_GAIN) };
         estimate.remaining() <= gain_min
     }
 
@@ -251,7 +267,9 @@ impl PrecopyController {
             return (PrecopyAction::Freeze, "the policy requires stop-and-copy".into());
         }
         match trigger {
-            FreezeTrigger::Now => (PrecopyAction::Freeze, "the scheduler requested the freeze".into()),
+            FreezeTrigger::Now => {
+                (PrecopyAction::Freeze, "the scheduler requested the freeze".into())
+            }
             FreezeTrigger::Wait => self.wait(measured, estimate, fits),
             FreezeTrigger::WhenReady if measured.elapsed >= self.policy.timeout => {
                 self.on_timeout(measured, fits)
@@ -266,16 +284,24 @@ impl PrecopyController {
 
     fn on_timeout(&self, measured: &RoundMeasurement, fits: bool) -> ActionWithReason {
         match (fits, self.policy.force) {
-            (true, _) => {
-                (PrecopyAction::Freeze, "timed out, but the remaining data fits the downtime budget".into())
+            (true, _) => (
+                PrecopyAction::Freeze,
+                "timed out, but the remaining data fits the downtime budget".into(),
+            ),
+            (false, true) => {
+                (PrecopyAction::Force, "timed out, and the policy forces the freeze".into())
             }
-            (false, true) => (PrecopyAction::Force, "timed out, and the policy forces the freeze".into()),
             (false, false) => (PrecopyAction::Cancel, self.not_converged_message(measured).into()),
         }
     }
 
-    /// Decides whether another pre-copy round is worthwhile once the remaining data fits the downtime budget.
-    fn shorten_freeze(&mut self, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> ActionWithReason {
+    /// Decides whether another pre-copy round is worthwhile once the remaining data fits the
+    /// downtime budget.
+    fn shorten_freeze(
+        &mut self,
+        measured: &RoundMeasurement,
+        estimate: &FreezeEstimate,
+    ) -> ActionWithReason {
         let pending = measured.pending_bytes();
         let round = time(pending, estimate.bandwidth);
         let after = time(bytes(estimate.dirty_rate, round).min(pending), estimate.bandwidth);
@@ -286,23 +312,34 @@ impl PrecopyController {
         (PrecopyAction::Send { pause: Duration::ZERO }, "another round shortens the freeze".into())
     }
 
-    fn shrink(&mut self, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> ActionWithReason {
+    fn shrink(
+        &mut self,
+        measured: &RoundMeasurement,
+        estimate: &FreezeEstimate,
+    ) -> ActionWithReason {
         let send = PrecopyAction::Send { pause: ROUND_PAUSE };
-        let Some(before) = self.previous_remaining else { return (send, "first pre-copy round".into()) };
+        let Some(before) = self.previous_remaining else {
+            return (send, "first pre-copy round".into());
+        };
         let left = estimate.remaining();
         if self.cancels_on_timeout()
             && self.throttle_steps == THROTTLE_STEPS.len()
             && self.is_stuck(left, measured.elapsed)
         {
-            return (PrecopyAction::Cancel, reason::stuck(self.policy.budget, measured, estimate).into());
+            return (
+                PrecopyAction::Cancel,
+                reason::stuck(self.policy.budget, measured, estimate).into(),
+            );
         }
-        let keeps_up = measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
+        let keeps_up =
+            measured.dirtied_in.is_zero() || left < measured.dirtied_in * SHRINK_PERCENT / 100;
         if left <= before * SHRINK_PERCENT / 100 && keeps_up {
             return (send, "the remaining data is shrinking".into());
         }
         let since = *self.stepped_at.get_or_insert(measured.elapsed);
         let files = estimate.is_mostly_files();
-        if files && !self.is_futile(estimate) && measured.elapsed < since + FILES_THROTTLE_INTERVAL {
+        if files && !self.is_futile(estimate) && measured.elapsed < since + FILES_THROTTLE_INTERVAL
+        {
             let send = PrecopyAction::Send { pause: FILES_PAUSE };
             return (send, "recently written files must be read again".into());
         }
@@ -325,8 +362,8 @@ impl PrecopyController {
         }
     }
 
-    /// Records a pre-copy round that ran with the task's CPU fully throttled. Returns whether such rounds
-    /// have stopped making progress.
+    /// Records a pre-copy round that ran with the task's CPU fully throttled. Returns whether such
+    /// rounds have stopped making progress.
     fn is_stuck(&mut self, remaining: Duration, now: Duration) -> bool {
         let progress = match self.progress {
             Some(last) if remaining > last.remaining * SHRINK_PERCENT / 100 => {

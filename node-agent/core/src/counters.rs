@@ -1,8 +1,10 @@
-//! A container's cumulative counters. A migration creates a new cgroup and a new link, which count from zero, so the
-//! source sends its totals, and the target adds what has been counted since the restore.
+//! A container's cumulative counters. A migration creates a new cgroup and a new link, which count
+//! from zero, so the source sends its totals, and the target adds what has been counted since the
+//! restore.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Counter {

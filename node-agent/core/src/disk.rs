@@ -1,5 +1,6 @@
-//! Decides which container to kill when the node's disk fills up. Writable layers have a size limit, but
-//! together they can exceed the disk. Volumes are not counted, because their space is reserved.
+//! Decides which container to kill when the node's disk fills up. Writable layers have a size
+//! limit, but together they can exceed the disk. Volumes are not counted, because their space is
+//! reserved.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,8 @@ pub struct DiskUsage<Container> {
 }
 
 impl DiskLimits {
-    /// Whether free disk space has dropped enough since the last scan to measure the containers' disk usage
-    /// again.
+    /// Whether free disk space has dropped enough since the last scan to measure the containers'
+    /// disk usage again.
     pub fn needs_rescan(&self, free_bytes_then: u64, free_bytes: u64) -> bool {
         let step = (self.reserve_bytes / 8).max(1 << 20);
         free_bytes_then.saturating_sub(free_bytes) >= step
@@ -35,40 +36,51 @@ impl DiskLimits {
         let container = self.fastest_growing(before, now)?;
         let mib = now.written_bytes[container].div_ceil(1 << 20);
         let reason = format!(
-            "killed after writing {mib} MiB outside its volumes: the node's disk is nearly full; use a volume for this data"
+            "killed after writing {mib} MiB outside its volumes: the node's disk is nearly full; \
+             use a volume for this data"
         );
         Some((container, reason))
     }
 
-    /// Returns the large container whose disk usage grows fastest, once free space falls below half of the
-    /// amount to keep free. Returns `None` if something other than large containers is filling the disk.
-    fn fastest_growing<'l, C: Ord>(&self, before: &DiskUsage<C>, now: &'l DiskUsage<C>) -> Option<&'l C> {
-        let grown =
-            |one: &C| now.written_bytes[one].saturating_sub(*before.written_bytes.get(one).unwrap_or(&0));
-        let large = now.written_bytes.keys().filter(|one| now.written_bytes[one] > self.reserve_bytes);
+    /// Returns the large container whose disk usage grows fastest, once free space falls below half
+    /// of the amount to keep free. Returns `None` if something other than large containers is
+    /// filling the disk.
+    fn fastest_growing<'l, C: Ord>(
+        &self,
+        before: &DiskUsage<C>,
+        now: &'l DiskUsage<C>,
+    ) -> Option<&'l C> {
+        let grown = |one: &C| {
+            now.written_bytes[one].saturating_sub(*before.written_bytes.get(one).unwrap_or(&0))
+        };
+        let large =
+            now.written_bytes.keys().filter(|one| now.written_bytes[one] > self.reserve_bytes);
         let lost = before.free_bytes.saturating_sub(now.free_bytes);
         let is_much = lost > (self.reserve_bytes / 8).min(before.free_bytes / 2);
         let are_cause = is_much && large.clone().map(grown).sum::<u64>() > lost / 2;
-        large.max_by_key(|one| grown(one)).filter(|_| are_cause && now.free_bytes < self.reserve_bytes / 2)
+        large
+            .max_by_key(|one| grown(one))
+            .filter(|_| are_cause && now.free_bytes < self.reserve_bytes / 2)
     }
 }
 
-/// Whether the node is under disk pressure. Pressure starts when free space falls below `reserve_bytes` and,
-/// to avoid flapping, ends only 25% above it.
+/// Whether the node is under disk pressure. Pressure starts when free space falls below
+/// `reserve_bytes` and, to avoid flapping, ends only 25% above it.
 pub fn is_under_pressure(was_under_pressure: bool, free_bytes: u64, reserve_bytes: u64) -> bool {
     let margin_bytes = if was_under_pressure { reserve_bytes / 4 } else { 0 };
     free_bytes < reserve_bytes.saturating_add(margin_bytes)
 }
 
-/// Returns the desired size of the ballast file, or `None` to leave it unchanged. The node agent holds disk
-/// space in this file, and releases it so that a task can migrate off a full disk.
+/// Returns the desired size of the ballast file, or `None` to leave it unchanged. The node agent
+/// holds disk space in this file, and releases it so that a task can migrate off a full disk.
 pub fn ballast_bytes(is_task_leaving: bool, free_bytes: u64, reserve_bytes: u64) -> Option<u64> {
     if is_task_leaving && free_bytes < reserve_bytes {
         return Some(0);
     }
-    // Use at most the pressure margin, and only if it is free: creating the file must not cause disk
-    // pressure.
-    (!is_under_pressure(true, free_bytes, reserve_bytes)).then_some((reserve_bytes / 4).min(64 << 20))
+    // Use at most the pressure margin, and only if it is free: creating the file must not cause
+    // disk pressure.
+    (!is_under_pressure(true, free_bytes, reserve_bytes))
+        .then_some((reserve_bytes / 4).min(64 << 20))
 }
 
 #[cfg(test)]
@@ -80,7 +92,11 @@ mod tests {
         for (is_leaving, free_bytes, expected) in
             [(true, 0, Some(0)), (false, 0, None), (false, 124, None), (false, 125, Some(25))]
         {
-            assert_eq!(ballast_bytes(is_leaving, free_bytes, 100), expected, "{is_leaving} {free_bytes}");
+            assert_eq!(
+                ballast_bytes(is_leaving, free_bytes, 100),
+                expected,
+                "{is_leaving} {free_bytes}"
+            );
         }
     }
 
@@ -89,7 +105,11 @@ mod tests {
         for (before, free_bytes, expected) in
             [(false, 100, false), (false, 99, true), (true, 124, true), (true, 125, false)]
         {
-            assert_eq!(is_under_pressure(before, free_bytes, 100), expected, "{before} {free_bytes}");
+            assert_eq!(
+                is_under_pressure(before, free_bytes, 100),
+                expected,
+                "{before} {free_bytes}"
+            );
         }
     }
 
@@ -100,8 +120,9 @@ mod tests {
             free_bytes,
             written_bytes: [('a', a), ('b', b)].into(),
         };
-        let killed =
-            |before, now| rules.offender(&before, &now).iter().map(|(one, _)| *one).collect::<String>();
+        let killed = |before, now| {
+            rules.offender(&before, &now).iter().map(|(one, _)| *one).collect::<String>()
+        };
         assert_eq!(
             killed(usage(4, [90, 20]), usage(3, [91, 20])),
             "",

@@ -6,14 +6,16 @@
 //!     '--failureThreshold failures after startPeriod--^
 //! ```
 //!
-//! A single probe decides both readiness (whether the container can serve requests) and liveness (whether it
-//! must be restarted). If the container also has a `livenessProbe`, that probe alone decides liveness.
+//! A single probe decides both readiness (whether the container can serve requests) and liveness
+//! (whether it must be restarted). If the container also has a `livenessProbe`, that probe alone
+//! decides liveness.
+
+use std::fmt;
+use std::time::Duration;
 
 use dray_model::health::{Health, Hook, Probe};
 use dray_model::spec::Container;
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::time::Duration;
 
 /// Initial probe interval for a container that has just started.
 const INITIAL_PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,7 +44,8 @@ pub enum HealthStatus {
 pub struct ContainerProbes {
     /// The readiness probe.
     pub ready: Option<Probe>,
-    /// The liveness probe. Without one, `ready` also decides about restarts, unless `readiness_only` is set.
+    /// The liveness probe. Without one, `ready` also decides about restarts, unless
+    /// `readiness_only` is set.
     pub live: Option<Probe>,
     /// Whether failures of `ready` never restart the container.
     pub readiness_only: bool,
@@ -51,7 +54,8 @@ pub struct ContainerProbes {
 }
 
 impl ContainerProbes {
-    /// Returns a container's health probes. `image` is the `HEALTHCHECK` of its container image, if any.
+    /// Returns a container's health probes. `image` is the `HEALTHCHECK` of its container image, if
+    /// any.
     pub fn of_container(container: &Container, image: Option<Probe>) -> ContainerProbes {
         let own = container.healthcheck.as_ref().map(|health| match health {
             Health::Off => None,
@@ -60,10 +64,18 @@ impl ContainerProbes {
         let live = container.liveness_probe.clone();
         let post_start = container.lifecycle.post_start.clone();
         match container.readiness_probe.clone() {
-            None => ContainerProbes { ready: own.unwrap_or(image), live, readiness_only: false, post_start },
-            ready @ Some(_) => {
-                ContainerProbes { ready, live: live.or(own.flatten()), readiness_only: true, post_start }
-            }
+            None => ContainerProbes {
+                ready: own.unwrap_or(image),
+                live,
+                readiness_only: false,
+                post_start,
+            },
+            ready @ Some(_) => ContainerProbes {
+                ready,
+                live: live.or(own.flatten()),
+                readiness_only: true,
+                post_start,
+            },
         }
     }
 
@@ -88,9 +100,11 @@ pub enum ProbeKind {
 /// A health probe attempt that failed or got no response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeFailure {
-    /// Description that is identical for repeats of the same failure, such as `HTTP 503 from :8080/healthz`.
+    /// Description that is identical for repeats of the same failure, such as
+    /// `HTTP 503 from :8080/healthz`.
     pub summary: String,
-    /// Output of an exec probe, or empty. A change in output alone doesn't count as a new failure reason.
+    /// Output of an exec probe, or empty. A change in output alone doesn't count as a new failure
+    /// reason.
     pub output: String,
 }
 
@@ -106,7 +120,8 @@ impl fmt::Display for ProbeFailure {
 pub struct ProbeState {
     /// Whether the probe has ever succeeded.
     pub succeeded: bool,
-    /// Number of consecutive probe failures, excluding those in the start period before the first success.
+    /// Number of consecutive probe failures, excluding those in the start period before the first
+    /// success.
     pub failures: u32,
     /// The health probe's latest failure. Cleared by a success.
     pub failure: Option<ProbeFailure>,
@@ -131,21 +146,22 @@ pub struct HealthRecord {
     pub results: ProbeResults,
     /// The health status derived from the probe results.
     pub status: HealthStatus,
-    /// Whether the container is an unhealthy sidecar that restarts on its own, which only makes its task
-    /// unready.
+    /// Whether the container is an unhealthy sidecar that restarts on its own, which only makes its
+    /// task unready.
     pub restarts_alone: bool,
 }
 
 impl HealthRecord {
-    /// Creates a container's health record from its probe results. `separately` means that the container is a
-    /// sidecar that can restart without its task.
+    /// Creates a container's health record from its probe results. `separately` means that the
+    /// container is a sidecar that can restart without its task.
     pub fn new(results: &ProbeResults, probes: &ContainerProbes, separately: bool) -> HealthRecord {
         let (status, restarts_alone) = match results.status(probes) {
-            HealthStatus::Unhealthy { reason } if separately => (HealthStatus::Unready { reason }, true),
-            status
-            @ (HealthStatus::Ready | HealthStatus::Unready { .. } | HealthStatus::Unhealthy { .. }) => {
-                (status, false)
+            HealthStatus::Unhealthy { reason } if separately => {
+                (HealthStatus::Unready { reason }, true)
             }
+            status @ (HealthStatus::Ready
+            | HealthStatus::Unready { .. }
+            | HealthStatus::Unhealthy { .. }) => (status, false),
         };
         HealthRecord { results: results.clone(), status, restarts_alone }
     }
@@ -175,8 +191,8 @@ impl ProbeResults {
         ProbeResults { since_ms, ..ProbeResults::default() }
     }
 
-    /// Creates health probe results for an already running container with no recorded health. Assumes that
-    /// its probes have succeeded.
+    /// Creates health probe results for an already running container with no recorded health.
+    /// Assumes that its probes have succeeded.
     pub fn resume(since_ms: u64) -> ProbeResults {
         let count = ProbeState { succeeded: true, ..ProbeState::default() };
         ProbeResults { since_ms, ready: count.clone(), live: count, post_start: Some(Ok(())) }
@@ -191,7 +207,13 @@ impl ProbeResults {
     }
 
     /// Records the result of one probe attempt.
-    pub fn record(&mut self, kind: ProbeKind, probe: &Probe, result: Result<(), ProbeFailure>, now_ms: u64) {
+    pub fn record(
+        &mut self,
+        kind: ProbeKind,
+        probe: &Probe,
+        result: Result<(), ProbeFailure>,
+        now_ms: u64,
+    ) {
         let starts = self.uptime(now_ms) < probe.start_period;
         let count = match kind {
             ProbeKind::Readiness => &mut self.ready,
@@ -202,7 +224,8 @@ impl ProbeResults {
             Err(failure) => {
                 let counts = count.succeeded || !starts;
                 count.failures = count.failures.saturating_add(u32::from(counts));
-                let is_new_reason = count.failure.as_ref().is_none_or(|last| last.summary != failure.summary);
+                let is_new_reason =
+                    count.failure.as_ref().is_none_or(|last| last.summary != failure.summary);
                 if is_new_reason {
                     count.failure = Some(failure);
                 }
@@ -216,7 +239,9 @@ impl ProbeResults {
             None if probes.post_start.is_some() => {
                 return HealthStatus::Unready { reason: "postStart: running".into() };
             }
-            Some(Err(failure)) => return HealthStatus::Unhealthy { reason: format!("postStart: {failure}") },
+            Some(Err(failure)) => {
+                return HealthStatus::Unhealthy { reason: format!("postStart: {failure}") };
+            }
             None | Some(Ok(())) => {}
         }
         let role = if probes.live.is_some() || probes.readiness_only {
@@ -227,11 +252,17 @@ impl ProbeResults {
         if let Some(probe) =
             probes.get(role).filter(|probe| self.get(role).failures >= probe.failure_threshold)
         {
-            let reason = format!("{}, {} times in a row", self.failure_reason(role), probe.failure_threshold);
+            let reason = format!(
+                "{}, {} times in a row",
+                self.failure_reason(role),
+                probe.failure_threshold
+            );
             return HealthStatus::Unhealthy { reason };
         }
         match &probes.ready {
-            Some(probe) if !self.ready.succeeded || self.ready.failures >= probe.failure_threshold => {
+            Some(probe)
+                if !self.ready.succeeded || self.ready.failures >= probe.failure_threshold =>
+            {
                 HealthStatus::Unready { reason: self.failure_reason(ProbeKind::Readiness) }
             }
             Some(_) | None => HealthStatus::Ready,
@@ -249,8 +280,8 @@ impl ProbeResults {
         }
     }
 
-    /// Returns the delay until the next probe attempt. A starting container is probed more often, so that it
-    /// is marked ready soon after it can serve.
+    /// Returns the delay until the next probe attempt. A starting container is probed more often,
+    /// so that it is marked ready soon after it can serve.
     pub fn next_interval(&self, kind: ProbeKind, probe: &Probe, now_ms: u64) -> Duration {
         let ran = self.uptime(now_ms);
         if self.get(kind).succeeded || ran >= probe.start_period {
@@ -266,15 +297,17 @@ impl ProbeResults {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::health::ProbeCheck;
 
-    /// Records one probe result every ten seconds (`.` for success, `x` for failure) and checks the status
-    /// after each: `r` for ready, `u` for unready, `i` for unhealthy.
+    use super::*;
+
+    /// Records one probe result every ten seconds (`.` for success, `x` for failure) and checks the
+    /// status after each: `r` for ready, `u` for unready, `i` for unhealthy.
     fn check(probes: &ContainerProbes, role: ProbeKind, results: &str, expected: &str) {
         let mut checkup = ProbeResults::new(0);
         let standings = results.chars().zip(1..).map(|(answer, nth)| {
-            let failure = ProbeFailure { summary: "HTTP 503 from :80/".into(), output: String::new() };
+            let failure =
+                ProbeFailure { summary: "HTTP 503 from :80/".into(), output: String::new() };
             let answer = if answer == '.' { Ok(()) } else { Err(failure) };
             checkup.record(role, probes.get(role).unwrap(), answer, nth * 10_000);
             match checkup.status(probes) {
@@ -293,8 +326,12 @@ mod tests {
 
     #[test]
     fn single_probe_decides_readiness_and_liveness() {
-        let probes =
-            ContainerProbes { ready: probe(60), live: None, readiness_only: false, post_start: None };
+        let probes = ContainerProbes {
+            ready: probe(60),
+            live: None,
+            readiness_only: false,
+            post_start: None,
+        };
         for (answers, expected) in [
             (".", "r"),
             ("xx.", "uur"),
@@ -306,7 +343,12 @@ mod tests {
             check(&probes, ProbeKind::Readiness, answers, expected);
         }
         check(
-            &ContainerProbes { ready: probe(0), live: None, readiness_only: false, post_start: None },
+            &ContainerProbes {
+                ready: probe(0),
+                live: None,
+                readiness_only: false,
+                post_start: None,
+            },
             ProbeKind::Readiness,
             "xxx",
             "uui",
@@ -315,12 +357,21 @@ mod tests {
 
     #[test]
     fn liveness_probe_alone_decides_restarts() {
-        let probes =
-            ContainerProbes { ready: probe(0), live: probe(0), readiness_only: false, post_start: None };
+        let probes = ContainerProbes {
+            ready: probe(0),
+            live: probe(0),
+            readiness_only: false,
+            post_start: None,
+        };
         check(&probes, ProbeKind::Readiness, "xxxxx.xxx", "uuuuurrru");
         check(&probes, ProbeKind::Liveness, "xxx", "uui");
         check(
-            &ContainerProbes { ready: None, live: probe(0), readiness_only: false, post_start: None },
+            &ContainerProbes {
+                ready: None,
+                live: probe(0),
+                readiness_only: false,
+                post_start: None,
+            },
             ProbeKind::Liveness,
             "xxx",
             "rri",
@@ -329,13 +380,20 @@ mod tests {
 
     #[test]
     fn reason_names_probe_and_ignores_output_changes() {
-        let probes = ContainerProbes { ready: probe(0), live: None, readiness_only: false, post_start: None };
+        let probes = ContainerProbes {
+            ready: probe(0),
+            live: None,
+            readiness_only: false,
+            post_start: None,
+        };
         let probe = probes.ready.clone().unwrap();
         let mut checkup = ProbeResults::new(0);
         assert_eq!(checkup.status(&probes).unready_reason(), Some("readiness: no result yet"));
         for message in ["12:00 no route", "12:01 no route"] {
-            let failure =
-                ProbeFailure { summary: "pg_isready exited with code 2".into(), output: message.into() };
+            let failure = ProbeFailure {
+                summary: "pg_isready exited with code 2".into(),
+                output: message.into(),
+            };
             checkup.record(ProbeKind::Readiness, &probe, Err(failure), 1);
             let expected = "readiness: pg_isready exited with code 2: 12:00 no route";
             assert_eq!(checkup.status(&probes).unready_reason(), Some(expected));
@@ -359,19 +417,33 @@ mod tests {
 
     #[test]
     fn readiness_probe_never_restarts() {
-        let mut container: Container = serde_json::from_str(r#"{"name": "a", "image": "a"}"#).unwrap();
-        check(&ContainerProbes::of_container(&container, probe(0)), ProbeKind::Readiness, "xxx", "uui");
+        let mut container: Container =
+            serde_json::from_str(r#"{"name": "a", "image": "a"}"#).unwrap();
+        check(
+            &ContainerProbes::of_container(&container, probe(0)),
+            ProbeKind::Readiness,
+            "xxx",
+            "uui",
+        );
         container.readiness_probe = probe(0);
-        check(&ContainerProbes::of_container(&container, probe(0)), ProbeKind::Readiness, "xxxx", "uuuu");
+        check(
+            &ContainerProbes::of_container(&container, probe(0)),
+            ProbeKind::Readiness,
+            "xxxx",
+            "uuuu",
+        );
         container.healthcheck = probe(0).map(Health::Probe);
         check(&ContainerProbes::of_container(&container, None), ProbeKind::Liveness, "xxx", "uui");
     }
 
     #[test]
     fn post_start_hook_gates_readiness() {
-        let probes = ContainerProbes { post_start: Some(Hook::Sleep(Duration::ZERO)), ..Default::default() };
-        let status = |post_start| ProbeResults { post_start, ..ProbeResults::new(0) }.status(&probes);
-        let failure = ProbeFailure { summary: "`warm` exited with code 1".into(), output: "no cache".into() };
+        let probes =
+            ContainerProbes { post_start: Some(Hook::Sleep(Duration::ZERO)), ..Default::default() };
+        let status =
+            |post_start| ProbeResults { post_start, ..ProbeResults::new(0) }.status(&probes);
+        let failure =
+            ProbeFailure { summary: "`warm` exited with code 1".into(), output: "no cache".into() };
         assert_eq!(status(None), HealthStatus::Unready { reason: "postStart: running".into() });
         assert_eq!(status(Some(Ok(()))), HealthStatus::Ready);
         let reason = "postStart: `warm` exited with code 1: no cache".into();

@@ -1,12 +1,13 @@
-//! Decides whether a task's files keep their device and inode numbers on a node, and whether the task
-//! may go there if they don't.
+//! Decides whether a task's files keep their device and inode numbers on a node, and whether the
+//! task may go there if they don't.
 //!
-//! POSIX identifies a file by these two numbers. Databases build their locks on them, and corrupt their
-//! data if one file seems to be two.
+//! POSIX identifies a file by these two numbers. Databases build their locks on them, and corrupt
+//! their data if one file seems to be two.
 
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
 
 /// The numbers of a task's file systems on the source of a migration or checkpoint.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,19 +79,21 @@ pub enum Renumbering {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityRefusal {
     #[error(
-        "the task's files can't keep their identity, because {0}: choose another target, restart the task, or \
-         accept new numbers with `clusterctl migrate --allow-file-renumbering`"
+        "the task's files can't keep their identity, because {0}: choose another target, restart \
+         the task, or accept new numbers with `clusterctl migrate --allow-file-renumbering`"
     )]
     Clash(Renumbering),
     #[error(
-        "the task uses {file} with a lock or as a database, and its files would get other device or inode numbers, \
-         because {why}; that can corrupt data: accept it with `clusterctl migrate --allow-file-renumbering`, or with \
-         `migration.allowFileRenumbering` in the manifest"
+        "the task uses {file} with a lock or as a database, and its files would get other device \
+         or inode numbers, because {why}; that can corrupt data: accept it with `clusterctl \
+         migrate --allow-file-renumbering`, or with `migration.allowFileRenumbering` in the \
+         manifest"
     )]
     Sensitive { file: String, why: Renumbering },
     #[error(
-        "the task holds Lucene's lock {0}, whose copy would have another birth time; on Java 21 or later, that closes the \
-         index: keep it in a volume, or accept the risk with `migration.allowFileRenumbering` in the manifest"
+        "the task holds Lucene's lock {0}, whose copy would have another birth time; on Java 21 \
+         or later, that closes the index: keep it in a volume, or accept the risk with \
+         `migration.allowFileRenumbering` in the manifest"
     )]
     BirthTime(String),
 }
@@ -102,7 +105,8 @@ impl ContainerIdentity {
 }
 
 impl FileIdentity {
-    /// Like [`Self::admit`], but a migration can go to another node, so it accepts no clash unasked.
+    /// Like [`Self::admit`], but a migration can go to another node, so it accepts no clash
+    /// unasked.
     ///
     /// # Errors
     /// As for [`Self::admit`], and if a device number is taken.
@@ -122,7 +126,10 @@ impl FileIdentity {
     ///
     /// # Errors
     /// Refuses a task that depends on its numbers, unless the user accepts the risk.
-    pub fn admit(&self, devices: Option<Renumbering>) -> Result<Option<Renumbering>, IdentityRefusal> {
+    pub fn admit(
+        &self,
+        devices: Option<Renumbering>,
+    ) -> Result<Option<Renumbering>, IdentityRefusal> {
         self.admit_copy()?;
         self.admit_with(self.sensitive_file.as_deref(), devices)
     }
@@ -148,8 +155,9 @@ impl FileIdentity {
         devices: Option<Renumbering>,
     ) -> Result<Option<Renumbering>, IdentityRefusal> {
         let mut filesystems = self.containers.values().flat_map(|container| &container.filesystems);
-        let inodes =
-            filesystems.any(|filesystem| !filesystem.keeps_inodes).then_some(Renumbering::TmpfsChurn);
+        let inodes = filesystems
+            .any(|filesystem| !filesystem.keeps_inodes)
+            .then_some(Renumbering::TmpfsChurn);
         let Some(why) = devices.or(inodes) else { return Ok(None) };
 
         match sensitive_file {
@@ -181,12 +189,18 @@ mod tests {
         assert_eq!(task(true, false).admit_migration(None), Ok(None));
         assert_eq!(task(false, false).admit_migration(shared), Ok(shared));
         assert_eq!(task(true, true).admit_migration(shared), Ok(shared));
-        assert!(matches!(task(true, false).admit_migration(shared), Err(IdentityRefusal::Sensitive { .. })));
+        assert!(matches!(
+            task(true, false).admit_migration(shared),
+            Err(IdentityRefusal::Sensitive { .. })
+        ));
     }
 
     #[test]
     fn clash_stops_a_migration_but_not_a_restore() {
-        assert_eq!(task(false, false).admit_migration(Some(TAKEN)), Err(IdentityRefusal::Clash(TAKEN)));
+        assert_eq!(
+            task(false, false).admit_migration(Some(TAKEN)),
+            Err(IdentityRefusal::Clash(TAKEN))
+        );
         assert_eq!(task(false, true).admit_migration(Some(TAKEN)), Ok(Some(TAKEN)));
         assert_eq!(task(false, false).admit(Some(TAKEN)), Ok(Some(TAKEN)));
     }

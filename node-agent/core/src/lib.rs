@@ -1,15 +1,15 @@
-//! The node agent's decision logic: computes the next action for every container from the scheduler's
-//! assignment and the observed state.
+//! The node agent's decision logic: computes the next action for every container from the
+//! scheduler's assignment and the observed state.
 //!
 //! ```text
 //! Assignment + Observed --reconcile--> Actions --worker--> Events --observe--> Observed
 //!                       --report-----> status reports to the scheduler
 //! ```
 //!
-//! The central invariant: **an instance (a task's copy on this node) may run only while the assignment lists
-//! its task at the instance's fencing epoch with the desired state `Run`.** This rule alone decides when a
-//! migration's frozen source is thawed and when its restored target may start running, regardless of which
-//! other messages were received or lost.
+//! The central invariant: **an instance (a task's copy on this node) may run only while the
+//! assignment lists its task at the instance's fencing epoch with the desired state `Run`.** This
+//! rule alone decides when a migration's frozen source is thawed and when its restored target may
+//! start running, regardless of which other messages were received or lost.
 //!
 //! No I/O, no clock, no randomness.
 

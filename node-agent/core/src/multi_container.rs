@@ -1,12 +1,14 @@
 //! Multi-container tasks: how the exits and health of individual containers affect the task.
 
-use crate::backoff::{is_stable, restart_at_ms, should_restart};
-use crate::health::HealthStatus;
+use std::fmt;
+use std::time::Duration;
+
 use dray_model::spec::{RestartMode, RestartPolicy, Template};
 use dray_model::task::Exit;
 use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::time::Duration;
+
+use crate::backoff::{is_stable, restart_at_ms, should_restart};
+use crate::health::HealthStatus;
 
 /// The exit of a sidecar or init container that terminated its task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,8 +33,8 @@ impl fmt::Display for ExitCause {
     }
 }
 
-/// A container that has exited while its task keeps running. The container is not frozen or migrated; only
-/// this record and its logs migrate.
+/// A container that has exited while its task keeps running. The container is not frozen or
+/// migrated; only this record and its logs migrate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitedContainer {
     pub exit: Exit,
@@ -45,7 +47,8 @@ pub struct ExitedContainer {
 pub struct SidecarBackoff {
     /// When the sidecar restarts, in Unix milliseconds.
     pub until_ms: u64,
-    /// Number of times in a row that the sidecar has exited without running long enough to reset its backoff.
+    /// Number of times in a row that the sidecar has exited without running long enough to reset
+    /// its backoff.
     pub consecutive_exits: u32,
     /// The health status that the sidecar contributes to its task during the backoff.
     pub health: HealthStatus,
@@ -73,14 +76,14 @@ pub enum SidecarNeed {
     StartAt(u64),
 }
 
-/// Whether a task's containers restart individually. They don't if the restart policy limits retries, because
-/// that limit counts attempts of the whole task.
+/// Whether a task's containers restart individually. They don't if the restart policy limits
+/// retries, because that limit counts attempts of the whole task.
 pub fn restarts_separately(policy: &RestartPolicy) -> bool {
     policy.mode != RestartMode::Never && policy.retries.is_none()
 }
 
-/// Whether the sidecars keep running after this exit of the main container. They can't if they share its PID
-/// namespace, which dies with its init process.
+/// Whether the sidecars keep running after this exit of the main container. They can't if they
+/// share its PID namespace, which dies with its init process.
 pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) -> bool {
     let policy = &template.restart;
     !template.share_process_namespace
@@ -88,7 +91,8 @@ pub fn sidecars_survive(template: &Template, exit: &Exit, failed_probe: bool) ->
         && should_restart(policy, exit, failed_probe)
 }
 
-/// Decides whether an exited sidecar is complete or restarts. Returns `None` if its exit terminates the task.
+/// Decides whether an exited sidecar is complete or restarts. Returns `None` if its exit terminates
+/// the task.
 pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedContainer> {
     let policy = &template.restart;
     let exit = exited.cause.exit;
@@ -98,7 +102,8 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
     let consecutive_exits =
         if is_stable(policy, exited.ran) { 1 } else { exited.earlier_exits.saturating_add(1) };
     let until_ms = restart_at_ms(policy, consecutive_exits, exit.at_ms);
-    // A single exit of a sidecar that has no ports must not remove the task from its service's endpoints.
+    // A single exit of a sidecar that has no ports must not remove the task from its service's
+    // endpoints.
     let serves = template
         .secondary_containers()
         .any(|one| one.name == exited.cause.container && !one.ports.is_empty());
@@ -111,9 +116,11 @@ pub fn after_exit(template: &Template, exited: &SidecarExit) -> Option<ExitedCon
     restarts_separately(policy).then_some(ExitedContainer { exit, restart: Some(restart) })
 }
 
-/// Returns a task's health: the status of its least healthy container, with that container's name in the
-/// reason.
-pub fn combined_health(containers: impl IntoIterator<Item = (String, HealthStatus)>) -> HealthStatus {
+/// Returns a task's health: the status of its least healthy container, with that container's name
+/// in the reason.
+pub fn combined_health(
+    containers: impl IntoIterator<Item = (String, HealthStatus)>,
+) -> HealthStatus {
     let named = |(name, health_status)| match health_status {
         HealthStatus::Ready => None,
         HealthStatus::Unready { reason } => {
@@ -123,13 +130,18 @@ pub fn combined_health(containers: impl IntoIterator<Item = (String, HealthStatu
             Some(HealthStatus::Unhealthy { reason: format!("container {name}: {reason}") })
         }
     };
-    containers.into_iter().filter_map(named).min_by_key(|health| !health.is_unhealthy()).unwrap_or_default()
+    containers
+        .into_iter()
+        .filter_map(named)
+        .min_by_key(|health| !health.is_unhealthy())
+        .unwrap_or_default()
 }
 
 pub(crate) fn describe_exit(exit: &Exit) -> String {
     match (exit.oom_killed, exit.signal) {
         (true, _) if exit.node_oom => {
-            "OOM-killed: the node ran out of memory; set a memory request to protect the task".into()
+            "OOM-killed: the node ran out of memory; set a memory request to protect the task"
+                .into()
         }
         (true, _) => "OOM-killed: the container reached its memory limit".into(),
         (false, 0) => format!("exited with code {}", exit.code),
@@ -139,12 +151,14 @@ pub(crate) fn describe_exit(exit: &Exit) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     fn template(restart: &serde_json::Value) -> Template {
         let server = json!({"name": "server", "image": "x", "ports": [{"port": 80}]});
-        let containers = json!([{"name": "main", "image": "x"}, {"name": "worker", "image": "x"}, server]);
+        let containers =
+            json!([{"name": "main", "image": "x"}, {"name": "worker", "image": "x"}, server]);
         serde_json::from_value(json!({"restart": restart, "containers": containers})).unwrap()
     }
 
@@ -159,7 +173,11 @@ mod tests {
         for (restart, sidecar, survive) in [
             (json!({"mode": "always"}), ["restarts", "restarts"], [true, true]),
             (json!({"mode": "onFailure"}), ["is done", "restarts"], [false, true]),
-            (json!({"mode": "onFailure", "retries": 3}), ["is done", "ends the task"], [false, false]),
+            (
+                json!({"mode": "onFailure", "retries": 3}),
+                ["is done", "ends the task"],
+                [false, false],
+            ),
             (json!({"mode": "never"}), ["is done", "ends the task"], [false, false]),
         ] {
             let template = template(&restart);
@@ -201,7 +219,9 @@ mod tests {
 
     #[test]
     fn task_has_health_of_worst_container() {
-        let of = |all: [HealthStatus; 2]| combined_health(["a", "b"].map(String::from).into_iter().zip(all));
+        let of = |all: [HealthStatus; 2]| {
+            combined_health(["a", "b"].map(String::from).into_iter().zip(all))
+        };
         let unready = |why: &str| HealthStatus::Unready { reason: why.into() };
         let unhealthy = |why: &str| HealthStatus::Unhealthy { reason: why.into() };
         assert_eq!(of([HealthStatus::Ready, HealthStatus::Ready]), HealthStatus::Ready);

@@ -1,5 +1,5 @@
-//! The observed state of each task instance (a task's containers on this node), and the events that change
-//! it.
+//! The observed state of each task instance (a task's containers on this node), and the events that
+//! change it.
 //!
 //! ```text
 //! owner:   Starting -> Running <-> Stopping -> Exited -> Removing -> (gone)
@@ -16,16 +16,18 @@
 //! In a stage whose name ends in `-ing` (except `Running` and `Waiting`), a worker is operating on
 //! the instance, and only that worker's event ends the stage.
 
-use crate::backoff::{restart_at_ms, should_restart};
-use crate::health::HealthStatus;
-use crate::multi_container::{ExitCause, SidecarNeed, describe_exit};
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::DesiredState;
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId};
 use dray_model::migration::{MigrationStats, MigrationStep};
 use dray_model::task::{ContainerStatus, Exit, Migratability};
-use std::collections::{BTreeMap, BTreeSet};
+
+use crate::backoff::{restart_at_ms, should_restart};
+use crate::health::HealthStatus;
+use crate::multi_container::{ExitCause, SidecarNeed, describe_exit};
 
 /// The observed state of all task instances on the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -50,17 +52,18 @@ pub struct Instance {
     pub migration: Option<LocalMigration>,
     /// The task's current or most recent checkpoint on this node.
     pub capture: Option<CheckpointCapture>,
-    /// Whether the container has run since the task was assigned to this node (at this fencing epoch). If so,
-    /// it restarts from its container image and not from a checkpoint.
+    /// Whether the container has run since the task was assigned to this node (at this fencing
+    /// epoch). If so, it restarts from its container image and not from a checkpoint.
     pub has_run: bool,
     /// Whether the worker that is operating on this task has been asked to cancel its operation.
     pub cancelled: bool,
-    /// Whether a user has paused the container. The stage stays [`InstanceStage::Running`] while it is paused.
+    /// Whether a user has paused the container. The stage stays [`InstanceStage::Running`] while it
+    /// is paused.
     pub pause: PauseState,
     /// Whether the container has exited since it last ran.
     pub exited: bool,
-    /// Whether memory pages are still being copied into a restored container. The container runs, but can't
-    /// be migrated yet.
+    /// Whether memory pages are still being copied into a restored container. The container runs,
+    /// but can't be migrated yet.
     pub filling: bool,
     /// The container's health according to its probes.
     pub health: HealthStatus,
@@ -68,7 +71,8 @@ pub struct Instance {
     pub containers: Vec<ContainerStatus>,
     /// The sidecars that must be stopped or restarted, by name.
     pub sidecar_needs: BTreeMap<String, SidecarNeed>,
-    /// Whether a worker is stopping or starting a sidecar. The stage stays [`InstanceStage::Running`].
+    /// Whether a worker is stopping or starting a sidecar. The stage stays
+    /// [`InstanceStage::Running`].
     pub sidecar_busy: bool,
     pub migratability: Migratability,
 }
@@ -92,7 +96,8 @@ pub struct LocalMigration {
     pub migration: MigrationId,
     /// Why the migration failed on this node.
     pub failure: Option<String>,
-    /// On the migration's source only: whether the task could now be frozen within its downtime budget.
+    /// On the migration's source only: whether the task could now be frozen within its downtime
+    /// budget.
     pub converged: bool,
     /// Migration statistics collected so far.
     pub stats: MigrationStats,
@@ -101,7 +106,12 @@ pub struct LocalMigration {
 impl LocalMigration {
     /// The state of a migration that has just started on this node.
     pub fn new(migration: MigrationId) -> LocalMigration {
-        LocalMigration { migration, failure: None, converged: false, stats: MigrationStats::default() }
+        LocalMigration {
+            migration,
+            failure: None,
+            converged: false,
+            stats: MigrationStats::default(),
+        }
     }
 }
 
@@ -129,14 +139,14 @@ pub enum InstanceStage {
     Copying,
     /// The container is frozen and is being dumped to another node or to a checkpoint file.
     Freezing,
-    /// Migration source: the container stays frozen until the migration is committed or aborted. Also follows
-    /// a checkpoint after which the task is to stop.
+    /// Migration source: the container stays frozen until the migration is committed or aborted.
+    /// Also follows a checkpoint after which the task is to stop.
     Frozen,
-    /// The container was started by a previous agent process, and its shim (parent process) hasn't responded
-    /// yet. Its state is unknown, so it is left alone.
+    /// The container was started by a previous agent process, and its shim (parent process) hasn't
+    /// responded yet. Its state is unknown, so it is left alone.
     Unresponsive,
-    /// Migration source: the target node now owns the task. The container stays frozen here and serves the
-    /// memory pages that the target still lacks.
+    /// Migration source: the target node now owns the task. The container stays frozen here and
+    /// serves the memory pages that the target still lacks.
     Retained,
     /// Migration source: the container is being thawed.
     Thawing,
@@ -146,19 +156,20 @@ pub enum InstanceStage {
     Waiting,
     /// Migration target: the container's state is being received and CRIU is restoring it.
     Restoring,
-    /// Migration target: the container is restored and stays frozen until the migration is committed or
-    /// aborted.
+    /// Migration target: the container is restored and stays frozen until the migration is
+    /// committed or aborted.
     Held,
     /// Migration target: the restored container is being resumed.
     Releasing,
-    /// Migration target: the migration failed on this node. [`LocalMigration::failure`] has the reason.
+    /// Migration target: the migration failed on this node. [`LocalMigration::failure`] has the
+    /// reason.
     Broken,
     /// The task's containers and all of their resources are being removed from this node.
     Removing,
 }
 
-/// A change to a task instance, reported by a background worker, a container's shim or the other node of a
-/// migration.
+/// A change to a task instance, reported by a background worker, a container's shim or the other
+/// node of a migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceEvent {
     /// The container is running.
@@ -168,8 +179,9 @@ pub enum InstanceEvent {
         /// Why the resource limits couldn't be updated. Empty on success.
         message: String,
     },
-    /// The container's health status changed. The first status is sent before [`InstanceEvent::Started`], so that a
-    /// container isn't considered ready before it has been probed.
+    /// The container's health status changed. The first status is sent before
+    /// [`InstanceEvent::Started`], so that a container isn't considered ready before it has been
+    /// probed.
     HealthChanged(HealthStatus),
     /// The periodic preflight check has a result.
     Inspected(Migratability),
@@ -215,16 +227,18 @@ pub enum InstanceEvent {
         /// Time from the freeze on the migration's source node to the resume on this node, in µs.
         freeze_us: u64,
     },
-    /// Migration target: the pager (userfaultfd handler) has started to copy memory pages into the container.
+    /// Migration target: the pager (userfaultfd handler) has started to copy memory pages into the
+    /// container.
     Filling,
-    /// Migration target: all of the container's memory is present. This event may arrive before the container
-    /// runs.
+    /// Migration target: all of the container's memory is present. This event may arrive before the
+    /// container runs.
     Filled,
     /// Migration source: the task could now be frozen within its downtime budget.
     Converged,
     /// Migration source: the container is frozen and the CRIU dump is in progress.
     Froze,
-    /// Migration source: the container's state has been sent in full. The container is still frozen.
+    /// Migration source: the container's state has been sent in full. The container is still
+    /// frozen.
     Sent { stats: MigrationStats },
     /// Migration source: dumping or sending the container failed.
     SendFailed {
@@ -258,7 +272,8 @@ pub enum InstanceEvent {
 }
 
 impl Instance {
-    /// Creates the state of a task instance in the given lifecycle stage, with no restarts or exits yet.
+    /// Creates the state of a task instance in the given lifecycle stage, with no restarts or exits
+    /// yet.
     pub fn new(stage: InstanceStage, since_ms: u64) -> Instance {
         Instance {
             stage,
@@ -302,32 +317,34 @@ impl Instance {
         self.migration.as_ref().filter(|local| local.migration == migration)
     }
 
-    /// Whether the container may have been frozen for `migration` before the agent restarted: it is frozen,
-    /// but linked to no migration.
+    /// Whether the container may have been frozen for `migration` before the agent restarted: it is
+    /// frozen, but linked to no migration.
     pub(crate) fn may_be_frozen_for(&self, migration: &MigrationAssignment) -> bool {
-        self.stage == InstanceStage::Frozen && self.migration.is_none() && migration.phase.is_transfer()
+        self.stage == InstanceStage::Frozen
+            && self.migration.is_none()
+            && migration.phase.is_transfer()
     }
 
-    /// Whether the container must be restored from its task's checkpoint, because it has not run on this node
-    /// yet.
+    /// Whether the container must be restored from its task's checkpoint, because it has not run on
+    /// this node yet.
     pub(crate) fn needs_restore(&self, task: &TaskAssignment) -> bool {
         task.restore.is_some() && !self.has_run
     }
 
-    /// Whether the exited container should be restarted. A container that was stopped for being unhealthy
-    /// counts as failed, regardless of its exit code.
+    /// Whether the exited container should be restarted. A container that was stopped for being
+    /// unhealthy counts as failed, regardless of its exit code.
     pub(crate) fn needs_restart(&self, task: &TaskAssignment) -> bool {
         let policy = &task.template.restart;
         let may_retry = policy.retries.is_none_or(|most| self.restart_count(task) < most);
         // An exit during a restore doesn't count as an exit of the task.
         self.needs_restore(task)
-            || self
-                .last_exit
-                .is_none_or(|exit| may_retry && should_restart(policy, &exit, self.health.is_unhealthy()))
+            || self.last_exit.is_none_or(|exit| {
+                may_retry && should_restart(policy, &exit, self.health.is_unhealthy())
+            })
     }
 
-    /// Returns the restart count. A restarted agent has lost its own count, so the scheduler's is used if it
-    /// is higher.
+    /// Returns the restart count. A restarted agent has lost its own count, so the scheduler's is
+    /// used if it is higher.
     pub(crate) fn restart_count(&self, task: &TaskAssignment) -> u32 {
         self.restarts.max(task.restarts)
     }
@@ -351,8 +368,8 @@ impl Instance {
         }
     }
 
-    /// Sets the stage after a CRIU dump: `Frozen` or `Running` according to `frozen`, or `Exited` if the
-    /// container exited in the meantime.
+    /// Sets the stage after a CRIU dump: `Frozen` or `Running` according to `frozen`, or `Exited`
+    /// if the container exited in the meantime.
     fn finish_dump(&mut self, frozen: bool, now_ms: u64) {
         let left = if frozen { InstanceStage::Frozen } else { InstanceStage::Running };
         self.enter(if self.exited { InstanceStage::Exited } else { left }, now_ms);
@@ -366,7 +383,8 @@ impl Instance {
 }
 
 impl ObservedState {
-    /// Applies an event to a task instance's observed state. Late events for removed instances are ignored.
+    /// Applies an event to a task instance's observed state. Late events for removed instances are
+    /// ignored.
     pub fn observe(&mut self, id: &InstanceId, event: InstanceEvent, now_ms: u64) {
         let Some(instance) = self.instances.get_mut(id) else { return };
         match event {
@@ -379,11 +397,19 @@ impl ObservedState {
                 instance.message = message
             }
             InstanceEvent::Resized { .. } => {}
-            InstanceEvent::PauseChanged { paused, failure } => pause_changed(instance, paused, failure),
-            InstanceEvent::SidecarHandled => (instance.sidecar_busy, instance.cancelled) = (false, false),
+            InstanceEvent::PauseChanged { paused, failure } => {
+                pause_changed(instance, paused, failure)
+            }
+            InstanceEvent::SidecarHandled => {
+                (instance.sidecar_busy, instance.cancelled) = (false, false)
+            }
             InstanceEvent::Thawed => resumed(instance, now_ms),
             InstanceEvent::Released { steps, freeze_us } => {
-                instance.merge_stats(&MigrationStats { steps, freeze_us, ..MigrationStats::default() });
+                instance.merge_stats(&MigrationStats {
+                    steps,
+                    freeze_us,
+                    ..MigrationStats::default()
+                });
                 resumed(instance, now_ms);
             }
             InstanceEvent::Filling => instance.filling = true,
@@ -434,7 +460,8 @@ impl ObservedState {
             }
             InstanceEvent::ThawFailed { message } => {
                 instance.message = message;
-                let stage = if instance.exited { InstanceStage::Exited } else { InstanceStage::Frozen };
+                let stage =
+                    if instance.exited { InstanceStage::Exited } else { InstanceStage::Frozen };
                 instance.enter(stage, now_ms);
             }
         }
@@ -448,21 +475,25 @@ fn pause_changed(instance: &mut Instance, paused: bool, failure: Option<String>)
     }
 }
 
-/// Marks a restored container as frozen and awaiting the migration's commit, unless it has exited. In that
-/// case another worker may already be operating on it.
+/// Marks a restored container as frozen and awaiting the migration's commit, unless it has exited.
+/// In that case another worker may already be operating on it.
 fn restored(instance: &mut Instance, steps: Vec<MigrationStep>, now_ms: u64) {
-    if matches!(instance.stage, InstanceStage::Starting | InstanceStage::Running | InstanceStage::Removing) {
+    if matches!(
+        instance.stage,
+        InstanceStage::Starting | InstanceStage::Running | InstanceStage::Removing
+    ) {
         return;
     }
     instance.merge_stats(&MigrationStats { steps, ..MigrationStats::default() });
     if instance.exited {
         instance.record_failure("the container exited".into());
     }
-    instance.enter(if instance.exited { InstanceStage::Exited } else { InstanceStage::Held }, now_ms);
+    instance
+        .enter(if instance.exited { InstanceStage::Exited } else { InstanceStage::Held }, now_ms);
 }
 
-/// Marks a thawed or resumed container as running, unless it exited before the worker reported. In that case
-/// another worker may already be operating on it.
+/// Marks a thawed or resumed container as running, unless it exited before the worker reported. In
+/// that case another worker may already be operating on it.
 fn resumed(instance: &mut Instance, now_ms: u64) {
     instance.has_run = true;
     if !instance.exited {
@@ -482,9 +513,14 @@ fn mark_running(instance: &mut Instance, now_ms: u64) {
     instance.enter(InstanceStage::Running, now_ms);
 }
 
-/// Records a container exit. If a background worker is operating on the container, the stage is left
-/// unchanged: the worker will fail, and its event determines the next stage.
-fn exited(instance: &mut Instance, (exit, stable): (Exit, bool), reason: Option<String>, now_ms: u64) {
+/// Records a container exit. If a background worker is operating on the container, the stage is
+/// left unchanged: the worker will fail, and its event determines the next stage.
+fn exited(
+    instance: &mut Instance,
+    (exit, stable): (Exit, bool),
+    reason: Option<String>,
+    now_ms: u64,
+) {
     instance.last_exit = Some(exit);
     instance.exited = true;
     // An exited container has no memory left to fill in.
@@ -533,9 +569,9 @@ pub type ContainerRun = (InstanceId, u32);
 
 /// Returns the containers to probe: those that this node owns and that are running.
 ///
-/// A container is not probed while it is being copied for a migration or checkpoint, because it may be
-/// throttled and an exec probe would block the dump. Probes are also suspended while its memory is being
-/// filled in, while it is paused, and while one of its sidecars restarts.
+/// A container is not probed while it is being copied for a migration or checkpoint, because it may
+/// be throttled and an exec probe would block the dump. Probes are also suspended while its memory
+/// is being filled in, while it is paused, and while one of its sidecars restarts.
 pub fn probe_targets(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<ContainerRun> {
     let is_owned = |id| assignment.task(id).is_some_and(|task| task.desired == DesiredState::Run);
     let runs = |have: &Instance| {

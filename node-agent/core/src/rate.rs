@@ -1,5 +1,5 @@
-//! Conversions between bytes, durations and rates. Results saturate, and a zero divisor is treated as the
-//! smallest nonzero value.
+//! Conversions between bytes, durations and rates. Results saturate, and a zero divisor is treated
+//! as the smallest nonzero value.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Bandwidth limiting with a token bucket. The caller supplies the current time.
 //!
-//! The bucket tracks when the network link is next free (the *theoretical arrival time* of ITU-T I.371's
-//! generic cell rate algorithm), so it needs no timer.
+//! The bucket tracks when the network link is next free (the *theoretical arrival time* of ITU-T
+//! I.371's generic cell rate algorithm), so it needs no timer.
 
 /// Maximum burst after an idle period, in µs of sending at the full rate.
 const BURST_US: u64 = 20_000;
@@ -33,8 +33,9 @@ impl RateLimiter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn allows_burst_then_limits_rate() {

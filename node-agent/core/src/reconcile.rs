@@ -1,21 +1,24 @@
-//! Compares the node's assignment (desired state) with the observed state and decides the next action for
-//! each task instance. Has no side effects, so it is safe to call at any time.
+//! Compares the node's assignment (desired state) with the observed state and decides the next
+//! action for each task instance. Has no side effects, so it is safe to call at any time.
 
-use crate::health::HealthStatus;
-use crate::multi_container::SidecarNeed;
-use crate::observed::{
-    CheckpointCapture, Instance, InstanceStage, LocalMigration, ObservedState, PauseState,
-};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use dray_model::assignment::{
     Assignment, CheckpointAction, CheckpointAssignment, MigrationAssignment, TaskAssignment,
 };
 use dray_model::ids::{InstanceId, MigrationId, NodeName};
 use dray_model::migration::{MigrationPhase, Side};
 use dray_model::task::DesiredState;
-use std::collections::BTreeSet;
-use std::time::Duration;
 
-/// An operation that a background worker performs on a task's containers. Every action is idempotent.
+use crate::health::HealthStatus;
+use crate::multi_container::SidecarNeed;
+use crate::observed::{
+    CheckpointCapture, Instance, InstanceStage, LocalMigration, ObservedState, PauseState,
+};
+
+/// An operation that a background worker performs on a task's containers. Every action is
+/// idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceAction {
     /// Create and start the container, after removing any leftovers of an earlier run.
@@ -45,8 +48,8 @@ pub enum InstanceAction {
     Checkpoint(Box<CheckpointAssignment>),
     /// Migration target: resume the restored container.
     Release,
-    /// Migration source: keep the container frozen, serve its remaining memory to the target node, and
-    /// forward the packets that arrived in the meantime.
+    /// Migration source: keep the container frozen, serve its remaining memory to the target node,
+    /// and forward the packets that arrived in the meantime.
     Retain,
     /// Migration source: resume the frozen container.
     Thaw,
@@ -63,8 +66,8 @@ enum Goal<'a> {
     Stop(&'a TaskAssignment),
     /// This node is the target of a migration of the task that isn't committed yet.
     Hold(&'a MigrationAssignment),
-    /// The task has migrated away, but stays frozen here because the target node may still lack some of its
-    /// memory.
+    /// The task has migrated away, but stays frozen here because the target node may still lack
+    /// some of its memory.
     Retain,
     /// The task instance should not exist on this node.
     Absent,
@@ -84,9 +87,10 @@ impl DumpRequest<'_> {
     fn is_started_on(self, have: &Instance) -> bool {
         match self {
             DumpRequest::Migrate(migration) => is_part_of(have, migration),
-            DumpRequest::Checkpoint(assigned) => {
-                have.capture.as_ref().is_some_and(|capture| capture.checkpoint == assigned.checkpoint)
-            }
+            DumpRequest::Checkpoint(assigned) => have
+                .capture
+                .as_ref()
+                .is_some_and(|capture| capture.checkpoint == assigned.checkpoint),
         }
     }
 
@@ -94,10 +98,13 @@ impl DumpRequest<'_> {
     fn keeps_frozen(self, have: &Instance) -> bool {
         match self {
             // The migration may be about to commit.
-            DumpRequest::Migrate(migration) => self.is_started_on(have) || have.may_be_frozen_for(migration),
+            DumpRequest::Migrate(migration) => {
+                self.is_started_on(have) || have.may_be_frozen_for(migration)
+            }
             DumpRequest::Checkpoint(assigned) => {
                 let taken = have.capture.as_ref().is_some_and(|c| matches!(c.outcome, Some(Ok(_))));
-                let stops = matches!(assigned.action, CheckpointAction::Take { leave_running: false, .. });
+                let stops =
+                    matches!(assigned.action, CheckpointAction::Take { leave_running: false, .. });
                 self.is_started_on(have) && taken && stops
             }
         }
@@ -118,13 +125,16 @@ pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64)
     let mut plan = ReconcilePlan::default();
     for id in instances(assignment, observed) {
         let have = observed.instances.get(&id);
-        // Only one instance of a task may exist at a time, because instances share the IP address and files.
+        // Only one instance of a task may exist at a time, because instances share the IP address
+        // and files.
         if have.is_none() && has_other_epoch(observed, &id) {
             continue;
         }
         match decide(goal(assignment, &id), have, now_ms) {
             Next::Act(action) => plan.actions.push((id, *action)),
-            Next::At(ms) => plan.wake_at_ms = Some(plan.wake_at_ms.map_or(ms, |other| other.min(ms))),
+            Next::At(ms) => {
+                plan.wake_at_ms = Some(plan.wake_at_ms.map_or(ms, |other| other.min(ms)))
+            }
             Next::Settled => {}
         }
     }
@@ -133,7 +143,11 @@ pub fn reconcile(assignment: &Assignment, observed: &ObservedState, now_ms: u64)
 
 /// Like [`reconcile`], for an assignment that no leader has confirmed since the agent started. Only
 /// restarts containers that have exited.
-pub fn reconcile_restarts(assignment: &Assignment, observed: &ObservedState, now_ms: u64) -> ReconcilePlan {
+pub fn reconcile_restarts(
+    assignment: &Assignment,
+    observed: &ObservedState,
+    now_ms: u64,
+) -> ReconcilePlan {
     let mut plan = reconcile(assignment, observed, now_ms);
     plan.actions.retain(|(id, action)| {
         let has_exited = observed.instances.get(id).is_some_and(|have| have.last_exit.is_some());
@@ -147,7 +161,12 @@ fn has_other_epoch(observed: &ObservedState, id: &InstanceId) -> bool {
 }
 
 /// Records in the observed state that an action has started.
-pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &InstanceAction, now_ms: u64) {
+pub fn mark_started(
+    observed: &mut ObservedState,
+    id: &InstanceId,
+    action: &InstanceAction,
+    now_ms: u64,
+) {
     let stage = match action {
         InstanceAction::Start(_) => InstanceStage::Starting,
         InstanceAction::Stop { .. } => InstanceStage::Stopping,
@@ -158,8 +177,11 @@ pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &Inst
         InstanceAction::Retain => InstanceStage::Retained,
         InstanceAction::Thaw => InstanceStage::Thawing,
         InstanceAction::Pause | InstanceAction::Unpause => {
-            let pause =
-                if *action == InstanceAction::Pause { PauseState::Pausing } else { PauseState::Unpausing };
+            let pause = if *action == InstanceAction::Pause {
+                PauseState::Pausing
+            } else {
+                PauseState::Unpausing
+            };
             observed.instances.entry(id.clone()).and_modify(|instance| instance.pause = pause);
             return;
         }
@@ -176,24 +198,27 @@ pub fn mark_started(observed: &mut ObservedState, id: &InstanceId, action: &Inst
             return;
         }
     };
-    let instance = observed.instances.entry(id.clone()).or_insert_with(|| Instance::new(stage, now_ms));
+    let instance =
+        observed.instances.entry(id.clone()).or_insert_with(|| Instance::new(stage, now_ms));
     if let InstanceAction::Start(task) = action {
         instance.health = HealthStatus::Ready;
         instance.pause = PauseState::Off;
-        instance.restarts = instance.last_exit.map_or(task.restarts, |_| instance.restart_count(task) + 1);
+        instance.restarts =
+            instance.last_exit.map_or(task.restarts, |_| instance.restart_count(task) + 1);
     } else if let InstanceAction::Prepare(migration) = action {
         instance.restarts = migration.task.restarts;
         instance.migration = Some(LocalMigration::new(migration.migration));
     } else if let InstanceAction::Send(migration) = action {
         instance.migration = Some(LocalMigration::new(migration.migration));
     } else if let InstanceAction::Checkpoint(assigned) = action {
-        instance.capture = Some(CheckpointCapture { checkpoint: assigned.checkpoint.clone(), outcome: None });
+        instance.capture =
+            Some(CheckpointCapture { checkpoint: assigned.checkpoint.clone(), outcome: None });
     }
     instance.enter(stage, now_ms);
 }
 
-/// Returns the task instance that is waiting to receive `migration`, but only if `from` is the migration's
-/// source node. No other node may send to it.
+/// Returns the task instance that is waiting to receive `migration`, but only if `from` is the
+/// migration's source node. No other node may send to it.
 pub fn waiting_instance<'a>(
     assignment: &'a Assignment,
     observed: &ObservedState,
@@ -201,7 +226,8 @@ pub fn waiting_instance<'a>(
     from: &NodeName,
 ) -> Option<(InstanceId, &'a MigrationAssignment)> {
     let assigned = assignment.migrations.get(&migration);
-    let assigned = assigned.filter(|assigned| assigned.side == Side::Target && assigned.peer == *from)?;
+    let assigned =
+        assigned.filter(|assigned| assigned.side == Side::Target && assigned.peer == *from)?;
     let id = assigned.task.instance();
     let have = observed.instances.get(&id).filter(|have| have.stage == InstanceStage::Waiting)?;
     have.local_migration(migration)?;
@@ -218,13 +244,15 @@ fn instances(assignment: &Assignment, observed: &ObservedState) -> BTreeSet<Inst
 }
 
 fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
-    let undecided = |m: &&MigrationAssignment| m.phase < MigrationPhase::Committed && m.task.task == id.task;
+    let undecided =
+        |m: &&MigrationAssignment| m.phase < MigrationPhase::Committed && m.task.task == id.task;
     if let Some(task) = assignment.task(id) {
         return match task.desired {
             DesiredState::Run => {
                 let mut outgoing = assignment.migrations.values().filter(undecided);
                 let migrate = outgoing.find(|m| m.side == Side::Source).map(DumpRequest::Migrate);
-                let checkpoint = || requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint);
+                let checkpoint =
+                    || requested_checkpoint(assignment, id).map(DumpRequest::Checkpoint);
                 Goal::Run(task, migrate.or_else(checkpoint))
             }
             DesiredState::Stop => Goal::Stop(task),
@@ -241,7 +269,10 @@ fn goal<'a>(assignment: &'a Assignment, id: &InstanceId) -> Goal<'a> {
 }
 
 /// Returns the checkpoint requested for a task instance, if any.
-fn requested_checkpoint<'a>(assignment: &'a Assignment, id: &InstanceId) -> Option<&'a CheckpointAssignment> {
+fn requested_checkpoint<'a>(
+    assignment: &'a Assignment,
+    id: &InstanceId,
+) -> Option<&'a CheckpointAssignment> {
     assignment.checkpoints.values().find(|assigned| {
         let is_of_epoch =
             matches!(assigned.action, CheckpointAction::Take { epoch, .. } if epoch == id.epoch);
@@ -249,9 +280,9 @@ fn requested_checkpoint<'a>(assignment: &'a Assignment, id: &InstanceId) -> Opti
     })
 }
 
-/// Whether a migration's source node must keep its frozen container after the commit. The container is kept
-/// until the task runs on the target, so that its removal doesn't add to the downtime. After a post-copy it
-/// is kept until the target has all memory.
+/// Whether a migration's source node must keep its frozen container after the commit. The container
+/// is kept until the task runs on the target, so that its removal doesn't add to the downtime.
+/// After a post-copy it is kept until the target has all memory.
 fn must_retain(migration: &MigrationAssignment, id: &InstanceId) -> bool {
     let resumes = migration.phase == MigrationPhase::Committed;
     let fills = migration.params.is_postcopy() && migration.phase == MigrationPhase::Resumed;
@@ -274,17 +305,20 @@ fn act(action: InstanceAction) -> Next {
 
 fn decide(goal: Goal<'_>, have: Option<&Instance>, now_ms: u64) -> Next {
     match (goal, have) {
-        // Only one worker at a time. The exception is removing an instance that must not be on this node.
+        // Only one worker at a time. The exception is removing an instance that must not be on this
+        // node.
         (
             Goal::Run(..) | Goal::Stop(_),
             Some(Instance { pause: PauseState::Pausing | PauseState::Unpausing, .. }),
         ) => Next::Settled,
-        (Goal::Run(..), Some(have)) if have.sidecar_busy && have.stage == InstanceStage::Running => {
+        (Goal::Run(..), Some(have))
+            if have.sidecar_busy && have.stage == InstanceStage::Running =>
+        {
             Next::Settled
         }
         (_, Some(have)) if have.sidecar_busy => cancel(have),
-        // The target may have a complete copy, and its commit would discard what a new container has written. The
-        // status report requests an abort, after which the container starts.
+        // The target may have a complete copy, and its commit would discard what a new container
+        // has written. The status report requests an abort, after which the container starts.
         (
             Goal::Run(_, Some(DumpRequest::Migrate(migration))),
             None | Some(Instance { stage: InstanceStage::Exited | InstanceStage::Failed, .. }),
@@ -316,17 +350,22 @@ fn keep_running(
         // An unhealthy container is restarted once it has exited.
         InstanceStage::Running if have.health.is_unhealthy() => act(stop(task)),
         // Migration takes priority, so that a crash-looping sidecar can't hold up a drain.
-        InstanceStage::Running => match request.map_or(Next::Settled, |request| start_dump(request, have)) {
-            Next::Settled if !have.filling => reconcile_sidecars(task, have, now_ms),
-            next @ (Next::Act(_) | Next::At(_) | Next::Settled) => next,
-        },
+        InstanceStage::Running => {
+            match request.map_or(Next::Settled, |request| start_dump(request, have)) {
+                Next::Settled if !have.filling => reconcile_sidecars(task, have, now_ms),
+                next @ (Next::Act(_) | Next::At(_) | Next::Settled) => next,
+            }
+        }
         InstanceStage::Exited | InstanceStage::Failed => restart(task, have, now_ms),
-        InstanceStage::Frozen if request.is_some_and(|request| request.keeps_frozen(have)) => Next::Settled,
+        InstanceStage::Frozen if request.is_some_and(|request| request.keeps_frozen(have)) => {
+            Next::Settled
+        }
         InstanceStage::Frozen => act(InstanceAction::Thaw),
         InstanceStage::Held => act(InstanceAction::Release),
         // An epoch is never reused, so this instance can't run again.
         InstanceStage::Retained => act(InstanceAction::Remove),
-        // The migration was committed to this node, but the restored (or pending) container is lost.
+        // The migration was committed to this node, but the restored (or pending) container is
+        // lost.
         InstanceStage::Waiting | InstanceStage::Broken => {
             act(InstanceAction::Start(restart_assignment(task, have)))
         }
@@ -363,22 +402,25 @@ fn is_part_of(have: &Instance, migration: &MigrationAssignment) -> bool {
     have.local_migration(migration.migration).is_some()
 }
 
-/// Returns the task assignment with which to restart the container `have`. A container that has run is never
-/// rolled back to its checkpoint, and one that is yet to be restored never falls back to a fresh start from
-/// its container image.
+/// Returns the task assignment with which to restart the container `have`. A container that has run
+/// is never rolled back to its checkpoint, and one that is yet to be restored never falls back to a
+/// fresh start from its container image.
 fn restart_assignment(task: &TaskAssignment, have: &Instance) -> TaskAssignment {
     let restore = task.restore.clone().filter(|_| have.needs_restore(task));
     TaskAssignment { restore, ..task.clone() }
 }
 
-/// Starts a migration or checkpoint, but not while memory pages are still being copied into the container
-/// from an earlier restore. One that has failed on this node is aborted and never retried.
+/// Starts a migration or checkpoint, but not while memory pages are still being copied into the
+/// container from an earlier restore. One that has failed on this node is aborted and never
+/// retried.
 fn start_dump(request: DumpRequest<'_>, have: &Instance) -> Next {
     match request {
         _ if have.filling || request.is_started_on(have) => Next::Settled,
         DumpRequest::Migrate(migration) if !migration.phase.is_transfer() => Next::Settled,
         DumpRequest::Migrate(migration) => act(InstanceAction::Send(migration.clone())),
-        DumpRequest::Checkpoint(assigned) => act(InstanceAction::Checkpoint(Box::new(assigned.clone()))),
+        DumpRequest::Checkpoint(assigned) => {
+            act(InstanceAction::Checkpoint(Box::new(assigned.clone())))
+        }
     }
 }
 
@@ -387,7 +429,11 @@ fn restart(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
         return Next::Settled;
     }
     let at_ms = have.retry_ms(task);
-    if now_ms >= at_ms { act(InstanceAction::Start(restart_assignment(task, have))) } else { Next::At(at_ms) }
+    if now_ms >= at_ms {
+        act(InstanceAction::Start(restart_assignment(task, have)))
+    } else {
+        Next::At(at_ms)
+    }
 }
 
 fn stop(task: &TaskAssignment) -> InstanceAction {
@@ -401,8 +447,8 @@ fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     match have.stage {
         // The container can't be signaled without its shim, but still gets its grace period.
         InstanceStage::Unresponsive => {
-            let grace_ms =
-                u64::try_from(task.template.termination_grace_period.as_millis()).unwrap_or(u64::MAX);
+            let grace_ms = u64::try_from(task.template.termination_grace_period.as_millis())
+                .unwrap_or(u64::MAX);
             let at_ms = have.since_ms.saturating_add(grace_ms);
             if now_ms >= at_ms { act(InstanceAction::Remove) } else { Next::At(at_ms) }
         }
@@ -426,8 +472,9 @@ fn terminate(task: &TaskAssignment, have: &Instance, now_ms: u64) -> Next {
     }
 }
 
-/// Prepares the target side of a migration. If the prepared container is lost, it is not prepared again,
-/// because the task may already be frozen on the source. The status report requests an abort instead.
+/// Prepares the target side of a migration. If the prepared container is lost, it is not prepared
+/// again, because the task may already be frozen on the source. The status report requests an abort
+/// instead.
 fn prepare(migration: &MigrationAssignment) -> Next {
     match migration.phase {
         MigrationPhase::Reserved => act(InstanceAction::Prepare(migration.clone())),
@@ -445,15 +492,16 @@ fn prepare(migration: &MigrationAssignment) -> Next {
     }
 }
 
-/// On a migration's target, keeps the incoming container until the migration is committed or aborted. A
-/// container left by an earlier, aborted migration is removed first.
+/// On a migration's target, keeps the incoming container until the migration is committed or
+/// aborted. A container left by an earlier, aborted migration is removed first.
 fn hold(migration: &MigrationAssignment, have: &Instance) -> Next {
     let waits = is_part_of(have, migration) || have.stage == InstanceStage::Unresponsive;
     if waits { Next::Settled } else { discard(have) }
 }
 
-/// On the source of a committed migration, keeps the container frozen until the target has fetched its post-copy
-/// memory. The background task that sent the rest of the state is not canceled: it is about to finish.
+/// On the source of a committed migration, keeps the container frozen until the target has fetched
+/// its post-copy memory. The background task that sent the rest of the state is not canceled: it is
+/// about to finish.
 fn retain(have: &Instance) -> Next {
     match have.stage {
         InstanceStage::Frozen => act(InstanceAction::Retain),

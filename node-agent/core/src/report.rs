@@ -1,8 +1,9 @@
-//! Status reports to the scheduler. Reports are a pure function of the node's desired state (its assignment)
-//! and observed state, so a lost report is simply recomputed.
+//! Status reports to the scheduler. Reports are a pure function of the node's desired state (its
+//! assignment) and observed state, so a lost report is simply recomputed.
 
-use crate::health::HealthStatus;
-use crate::observed::{Instance, InstanceStage, LocalMigration, ObservedState, PauseState};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
 use dray_model::assignment::{
     Assignment, CheckpointAction, CheckpointAssignment, CheckpointEvent, CheckpointReport,
     MigrationAssignment, MigrationReport, TaskAssignment, TaskReport,
@@ -10,8 +11,9 @@ use dray_model::assignment::{
 use dray_model::ids::{CheckpointName, InstanceId, MigrationId, TaskId};
 use dray_model::migration::{MigrationPhase, MigrationStats, Milestone, Side};
 use dray_model::task::{DesiredState, Migratability, TaskPhase, TransferPhase};
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+
+use crate::health::HealthStatus;
+use crate::observed::{Instance, InstanceStage, LocalMigration, ObservedState, PauseState};
 
 /// The node's current status reports for its tasks, migrations and checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,16 +27,17 @@ pub struct StatusReports {
 }
 
 impl StatusReports {
-    /// Computes the node's current status reports. A task that has no container on the node has a `since_ms`
-    /// of zero.
+    /// Computes the node's current status reports. A task that has no container on the node has a
+    /// `since_ms` of zero.
     pub fn new(assignment: &Assignment, observed: &ObservedState) -> StatusReports {
         let tasks = assignment.tasks.values();
         let tasks = tasks.map(|task| (task.task.clone(), task_report(task, observed)));
         let migrations = assignment.migrations.values();
-        let migrations = migrations.filter_map(|m| Some((m.migration, migration_report(m, observed)?)));
+        let migrations =
+            migrations.filter_map(|m| Some((m.migration, migration_report(m, observed)?)));
         let checkpoints = assignment.checkpoints.values();
-        let checkpoints =
-            checkpoints.filter_map(|c| Some((c.checkpoint.clone(), checkpoint_report(c, observed)?)));
+        let checkpoints = checkpoints
+            .filter_map(|c| Some((c.checkpoint.clone(), checkpoint_report(c, observed)?)));
         StatusReports {
             tasks: tasks.collect(),
             migrations: migrations.collect(),
@@ -52,9 +55,10 @@ impl StatusReports {
         }
     }
 
-    /// Whether these changes [since](Self::since) `earlier` can wait for others, and share their log entry.
-    /// That a task has arrived frozen follows from the commit, and that it can migrate is assumed anyway.
-    /// A migration's steps that delay no freeze wait only while another migration is under way.
+    /// Whether these changes [since](Self::since) `earlier` can wait for others, and share their
+    /// log entry. That a task has arrived frozen follows from the commit, and that it can migrate
+    /// is assumed anyway. A migration's steps that delay no freeze wait only while another
+    /// migration is under way.
     pub fn can_wait(&self, earlier: &StatusReports, assignment: &Assignment) -> bool {
         let is_minor = |report: &MigrationReport| {
             let mut undecided =
@@ -74,7 +78,9 @@ fn is_expected(now: &TaskReport, before: Option<&TaskReport>) -> bool {
     let Some(before) = before else { return now.transfer_phase == TransferPhase::Frozen };
 
     let mut expected = before.clone();
-    if before.migratability == Migratability::Unknown && now.migratability == Migratability::Migratable {
+    if before.migratability == Migratability::Unknown
+        && now.migratability == Migratability::Migratable
+    {
         expected.migratability = Migratability::Migratable;
     }
     if now.transfer_phase == TransferPhase::Copying {
@@ -84,11 +90,11 @@ fn is_expected(now: &TaskReport, before: Option<&TaskReport>) -> bool {
     *now == expected
 }
 
-/// Reports changes to the checkpoint files stored on the node at `here`. `now` and `sent` map each checkpoint
-/// to its digest.
+/// Reports changes to the checkpoint files stored on the node at `here`. `now` and `sent` map each
+/// checkpoint to its digest.
 ///
-/// A file is reported again if the assignment asks the node to keep it but doesn't list the node as a holder.
-/// That happens when the scheduler released the file and then wants it kept after all.
+/// A file is reported again if the assignment asks the node to keep it but doesn't list the node as
+/// a holder. That happens when the scheduler released the file and then wants it kept after all.
 pub fn checkpoint_file_reports(
     now: &BTreeMap<CheckpointName, String>,
     sent: &BTreeMap<CheckpointName, String>,
@@ -96,12 +102,15 @@ pub fn checkpoint_file_reports(
     here: SocketAddr,
 ) -> Vec<CheckpointReport> {
     let is_unknown = |name: &CheckpointName, digest: &String| {
-        let assigned = assignment.checkpoints.get(name).filter(|assigned| !assigned.holders.contains(&here));
+        let assigned =
+            assignment.checkpoints.get(name).filter(|assigned| !assigned.holders.contains(&here));
         assigned.is_some_and(
             |assigned| matches!(&assigned.action, CheckpointAction::Keep { file } if file.digest == *digest),
         )
     };
-    let new = now.iter().filter(|(name, digest)| sent.get(*name) != Some(digest) || is_unknown(name, digest));
+    let new = now
+        .iter()
+        .filter(|(name, digest)| sent.get(*name) != Some(digest) || is_unknown(name, digest));
     let held = new.map(|(name, digest)| (name, CheckpointEvent::Held { digest: digest.clone() }));
     let gone = sent.keys().filter(|name| !now.contains_key(*name));
     let event = held.chain(gone.map(|name| (name, CheckpointEvent::Dropped)));
@@ -125,16 +134,19 @@ fn task_report(task: &TaskAssignment, observed: &ObservedState) -> TaskReport {
     let unready_reason =
         have.filter(|_| phase == TaskPhase::Running).and_then(|have| have.health.unready_reason());
     let is_paused = |have: &Instance| {
-        have.stage == InstanceStage::Running && matches!(have.pause, PauseState::On | PauseState::Unpausing)
+        have.stage == InstanceStage::Running
+            && matches!(have.pause, PauseState::On | PauseState::Unpausing)
     };
-    let waits = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed) && task.desired == DesiredState::Run;
+    let waits = matches!(phase, TaskPhase::BackOff | TaskPhase::Failed)
+        && task.desired == DesiredState::Run;
     let paused = have.is_some_and(is_paused);
     let unready_reason = if paused { Some("paused by a user") } else { unready_reason };
     TaskReport {
         task: task.task.clone(),
         epoch: task.epoch,
         phase,
-        message: unready_reason.map_or_else(|| have.map(message).unwrap_or_default(), str::to_owned),
+        message: unready_reason
+            .map_or_else(|| have.map(message).unwrap_or_default(), str::to_owned),
         restarts: have.map_or(task.restarts, |have| have.restart_count(task)),
         last_exit: have.and_then(|have| have.last_exit),
         since_ms: have.map_or(0, |have| have.since_ms),
@@ -175,10 +187,13 @@ fn migration_activity(stage: InstanceStage) -> TransferPhase {
 
 fn message(have: &Instance) -> String {
     if have.stage == InstanceStage::Running && have.filling {
-        return "running, but memory is still being filled in; the task can't migrate until that completes"
+        return "running, but memory is still being filled in; the task can't migrate until that \
+                completes"
             .into();
     }
-    if let (InstanceStage::Stopping, HealthStatus::Unhealthy { reason }) = (have.stage, &have.health) {
+    if let (InstanceStage::Stopping, HealthStatus::Unhealthy { reason }) =
+        (have.stage, &have.health)
+    {
         return reason.clone();
     }
     have.message.clone()
@@ -202,7 +217,9 @@ fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
         | InstanceStage::Restoring
         | InstanceStage::Broken => TaskPhase::Preparing,
         // Reporting `Running` would tell the scheduler that the checkpoint is no longer needed.
-        InstanceStage::Held | InstanceStage::Releasing if have.needs_restore(task) => TaskPhase::Preparing,
+        InstanceStage::Held | InstanceStage::Releasing if have.needs_restore(task) => {
+            TaskPhase::Preparing
+        }
         InstanceStage::Running
         | InstanceStage::Copying
         | InstanceStage::Freezing
@@ -219,7 +236,10 @@ fn phase(task: &TaskAssignment, have: &Instance) -> TaskPhase {
     }
 }
 
-fn migration_report(migration: &MigrationAssignment, observed: &ObservedState) -> Option<MigrationReport> {
+fn migration_report(
+    migration: &MigrationAssignment,
+    observed: &ObservedState,
+) -> Option<MigrationReport> {
     let (milestone, stats) = match migration.side {
         Side::Source => source(migration, observed)?,
         Side::Target => target(migration, observed)?,
@@ -227,8 +247,12 @@ fn migration_report(migration: &MigrationAssignment, observed: &ObservedState) -
     Some(MigrationReport { migration: migration.migration, side: migration.side, milestone, stats })
 }
 
-/// Reports the outcome of a checkpoint assigned to this node. The checkpoint fails if its task isn't running.
-fn checkpoint_report(assigned: &CheckpointAssignment, observed: &ObservedState) -> Option<CheckpointReport> {
+/// Reports the outcome of a checkpoint assigned to this node. The checkpoint fails if its task
+/// isn't running.
+fn checkpoint_report(
+    assigned: &CheckpointAssignment,
+    observed: &ObservedState,
+) -> Option<CheckpointReport> {
     let CheckpointAction::Take { epoch, .. } = assigned.action else { return None };
     let id = InstanceId { task: assigned.subject.task.clone(), epoch };
     let have = observed.instances.get(&id);
@@ -251,7 +275,10 @@ fn failed(failure: impl Into<String>) -> Option<(Milestone, MigrationStats)> {
     Some((Milestone::Failed { failure: failure.into() }, MigrationStats::default()))
 }
 
-fn source(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(Milestone, MigrationStats)> {
+fn source(
+    migration: &MigrationAssignment,
+    observed: &ObservedState,
+) -> Option<(Milestone, MigrationStats)> {
     // The assignment carries the target's epoch, which is one higher than the source's.
     let epoch = dray_model::Epoch(migration.task.epoch.0.saturating_sub(1));
     let id = InstanceId { task: migration.task.task.clone(), epoch };
@@ -297,9 +324,12 @@ fn source(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(
     }
 }
 
-/// Returns the progress that a migration's target reports after the commit: `Resumed`, or `Filled` once a
-/// post-copy has delivered all memory.
-fn committed_milestone(migration: &MigrationAssignment, have: Option<&Instance>) -> Option<Milestone> {
+/// Returns the progress that a migration's target reports after the commit: `Resumed`, or `Filled`
+/// once a post-copy has delivered all memory.
+fn committed_milestone(
+    migration: &MigrationAssignment,
+    have: Option<&Instance>,
+) -> Option<Milestone> {
     let have = have?;
     let ran = has_run(have.stage);
     if ran && migration.phase == MigrationPhase::Committed {
@@ -309,9 +339,9 @@ fn committed_milestone(migration: &MigrationAssignment, have: Option<&Instance>)
     (ended && !have.filling && migration.params.is_postcopy()).then_some(Milestone::Filled)
 }
 
-/// Whether a container in this lifecycle stage has run on this node. `Running` isn't the only such stage,
-/// because a migrated container may exit or start its next migration before this node has reported it as
-/// `Resumed`.
+/// Whether a container in this lifecycle stage has run on this node. `Running` isn't the only such
+/// stage, because a migrated container may exit or start its next migration before this node has
+/// reported it as `Resumed`.
 fn has_run(stage: InstanceStage) -> bool {
     match stage {
         InstanceStage::Running
@@ -335,7 +365,10 @@ fn has_run(stage: InstanceStage) -> bool {
     }
 }
 
-fn target(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(Milestone, MigrationStats)> {
+fn target(
+    migration: &MigrationAssignment,
+    observed: &ObservedState,
+) -> Option<(Milestone, MigrationStats)> {
     let id = migration.task.instance();
     let have = observed.instances.get(&id);
     let local = have.and_then(|have| have.local_migration(migration.migration));
@@ -347,7 +380,11 @@ fn target(migration: &MigrationAssignment, observed: &ObservedState) -> Option<(
     let is_unresponsive = have.is_some_and(|have| have.stage == InstanceStage::Unresponsive);
     let lost = migration.phase > MigrationPhase::Reserved && !is_unresponsive;
     let Some((have, local)) = have.zip(local) else {
-        return if lost { failed("the target node lost the container it had prepared") } else { None };
+        return if lost {
+            failed("the target node lost the container it had prepared")
+        } else {
+            None
+        };
     };
     if let Some(failure) = &local.failure {
         return failed(failure.clone());

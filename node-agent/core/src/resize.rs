@@ -1,13 +1,18 @@
 //! Finds the tasks on this node whose resource limits or volume sizes must be updated in place.
 
-use crate::observed::ObservedState;
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 
-/// Returns the task instances whose resource limits or volume sizes may be out of date: those whose assigned
-/// values changed, those that just migrated here, and all of them after an agent restart, because the
-/// previous agent process may not have applied an update.
-pub fn instances_to_resize(old: &Assignment, new: &Assignment, observed: &ObservedState) -> Vec<InstanceId> {
+use crate::observed::ObservedState;
+
+/// Returns the task instances whose resource limits or volume sizes may be out of date: those whose
+/// assigned values changed, those that just migrated here, and all of them after an agent restart,
+/// because the previous agent process may not have applied an update.
+pub fn instances_to_resize(
+    old: &Assignment,
+    new: &Assignment,
+    observed: &ObservedState,
+) -> Vec<InstanceId> {
     let is_unchanged = |task: &&TaskAssignment| {
         let before = old.tasks.get(&task.task).filter(|before| before.epoch == task.epoch);
         old.generation > 0 && before.is_some_and(|before| has_same_resources(before, task))
@@ -19,9 +24,11 @@ pub fn instances_to_resize(old: &Assignment, new: &Assignment, observed: &Observ
 
 /// Whether two assignments of a task have the same resource limits and volume sizes.
 pub fn has_same_resources(one: &TaskAssignment, other: &TaskAssignment) -> bool {
-    let sizes =
-        |task: &TaskAssignment| task.volumes.iter().map(|volume| volume.size_bytes).collect::<Vec<_>>();
-    let limits =
-        |task: &TaskAssignment| task.template.containers.iter().map(|one| one.resources).collect::<Vec<_>>();
+    let sizes = |task: &TaskAssignment| {
+        task.volumes.iter().map(|volume| volume.size_bytes).collect::<Vec<_>>()
+    };
+    let limits = |task: &TaskAssignment| {
+        task.template.containers.iter().map(|one| one.resources).collect::<Vec<_>>()
+    };
     limits(one) == limits(other) && sizes(one) == sizes(other)
 }

@@ -1,8 +1,9 @@
 //! Negotiates the transfer protocol version between the two agents of a migration.
 //!
-//! Agents are upgraded one at a time, so source and target may run different releases. Before the source
-//! sends any container data, the target reports the versions that it supports, and the source picks the
-//! highest common one. If there is none, the migration is refused with an error that names the outdated node.
+//! Agents are upgraded one at a time, so source and target may run different releases. Before the
+//! source sends any container data, the target reports the versions that it supports, and the
+//! source picks the highest common one. If there is none, the migration is refused with an error
+//! that names the outdated node.
 //!
 //! Until Dray 1.0 there is only one version.
 
@@ -35,8 +36,8 @@ pub struct TransferPeer<'a> {
 /// The error returned when two agents have no transfer protocol version in common.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the agent of {behind} is too old for this migration: it supports transfer protocol version {newest}, but \
-    the other agent requires {needed} or later; upgrade Dray on {behind}"
+    "the agent of {behind} is too old for this migration: it supports transfer protocol version \
+     {newest}, but the other agent requires {needed} or later; upgrade Dray on {behind}"
 )]
 pub struct NoCommonVersion {
     /// The node with the older agent.
@@ -70,12 +71,18 @@ mod tests {
     #[test]
     fn picks_highest_common_version_or_names_old_node() {
         let [source, target] = ["node-1", "node-2"].map(|name| name.parse::<NodeName>().unwrap());
-        let check = |source_speaks: (u32, u32), target_speaks: (u32, u32), chosen: Result<u32, &str>| {
+        let check = |source_speaks: (u32, u32),
+                     target_speaks: (u32, u32),
+                     chosen: Result<u32, &str>| {
             let speaks = |(oldest, newest)| VersionRange { oldest, newest };
             let source = TransferPeer { node: &source, supported: speaks(source_speaks) };
             let target = TransferPeer { node: &target, supported: speaks(target_speaks) };
             let agreed = negotiate(source, target).map_err(|refused| refused.behind.to_string());
-            assert_eq!(agreed, chosen.map_err(str::to_owned), "{source_speaks:?} and {target_speaks:?}");
+            assert_eq!(
+                agreed,
+                chosen.map_err(str::to_owned),
+                "{source_speaks:?} and {target_speaks:?}"
+            );
         };
         check((1, 2), (1, 2), Ok(2));
         check((1, 2), (1, 1), Ok(1));
@@ -95,7 +102,8 @@ mod tests {
         );
         let message = refused.unwrap_err().to_string();
         assert!(
-            message.contains("the agent of old is too old") && message.ends_with("upgrade Dray on old"),
+            message.contains("the agent of old is too old")
+                && message.ends_with("upgrade Dray on old"),
             "{message}"
         );
     }

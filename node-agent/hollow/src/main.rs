@@ -1,5 +1,6 @@
-//! Hollow (simulated) nodes for scale testing. Each holds a real session with the leader scheduler and
-//! reports every assigned task as running, so one machine can simulate a cluster of thousands of nodes.
+//! Hollow (simulated) nodes for scale testing. Each holds a real session with the leader scheduler
+//! and reports every assigned task as running, so one machine can simulate a cluster of thousands
+//! of nodes.
 //!
 //! ```text
 //! one certificate per node  -->  node: session loop  -->  report: simulated status
@@ -10,19 +11,20 @@
 mod node;
 mod report;
 
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use anyhow::{Context, Result};
 use clap::Parser;
 use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
 use dray_pki::tls::Peer;
 use serde::Deserialize;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Semaphore;
 
-/// Simulates nodes that run no containers. Their workloads may use any container image that a real node has
-/// imported.
+/// Simulates nodes that run no containers. Their workloads may use any container image that a real
+/// node has imported.
 #[derive(Debug, Parser)]
 #[command(
     name = "dray-hollow",
@@ -46,8 +48,9 @@ struct Config {
     count: u32,
 }
 
-/// Maximum number of simulated nodes that search for the leader scheduler concurrently. Unlike real nodes,
-/// they share CPUs, so without a limit they would delay each other until the schedulers time out.
+/// Maximum number of simulated nodes that search for the leader scheduler concurrently. Unlike real
+/// nodes, they share CPUs, so without a limit they would delay each other until the schedulers time
+/// out.
 const MAX_CONCURRENT_SEARCHES: usize = 64;
 
 fn main() -> Result<()> {
@@ -62,14 +65,16 @@ fn main() -> Result<()> {
 }
 
 fn load(file: &Path) -> Result<Config> {
-    let text = std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
+    let text = std::fs::read_to_string(file)
+        .with_context(|| format!("failed to read {}", file.display()))?;
     toml::from_str(&text).with_context(|| format!("invalid configuration in {}", file.display()))
 }
 
 async fn run(config: Config) -> Result<()> {
     let key = ClusterKey::load(&config.key_file)?;
     let schedulers: Arc<[SocketAddr]> = config.schedulers.into();
-    let mut terminate = signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
+    let mut terminate =
+        signal(SignalKind::terminate()).context("failed to install the SIGTERM handler")?;
     let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_SEARCHES));
     for number in 1..=config.count {
         let name = format!("hollow-{number}");

@@ -1,23 +1,27 @@
-//! One hollow (simulated) node: holds a session with the leader scheduler and reconnects when it ends.
+//! One hollow (simulated) node: holds a session with the leader scheduler and reconnects when it
+//! ends.
 
-use crate::report::Reported;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Result, bail};
 use dray_discovery::{LeaderDiscovery, LeaderSession};
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_pki::tls::Credentials;
 use dray_proto::{internal as wire, v1};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::transport::Endpoint;
 use wire::agent_message::Message as ToScheduler;
 use wire::scheduler_message::Message as FromScheduler;
 
+use crate::report::Reported;
+
 /// Timeout for a scheduler to accept a node's session.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle time before an HTTP/2 keepalive ping. Heartbeats are more frequent, so no CPU time is spent on pings.
+/// Idle time before an HTTP/2 keepalive ping. Heartbeats are more frequent, so no CPU time is spent
+/// on pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Maintains a simulated node's session with the leader scheduler, reconnecting forever.
@@ -57,15 +61,20 @@ async fn run_session(
     let mut beats = interval(Duration::from_millis(welcome.heartbeat_ms.max(10)));
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let period = Duration::from_millis(dray_model::usage::REPORT_INTERVAL_MS);
-    let mut samples =
-        tokio::time::interval_at(tokio::time::Instant::now() + period * (number % 100) / 100, period);
+    let mut samples = tokio::time::interval_at(
+        tokio::time::Instant::now() + period * (number % 100) / 100,
+        period,
+    );
     samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut assignment = Assignment::default();
     let mut reported = Reported::default();
     let mut sequence = 0;
     // A hollow node routes no traffic, so no stopping task needs to wait for it.
-    send(ToScheduler::CatalogApplied(wire::CatalogApplied { index: u64::MAX, wants_confirmation: false }))
-        .await?;
+    send(ToScheduler::CatalogApplied(wire::CatalogApplied {
+        index: u64::MAX,
+        wants_confirmation: false,
+    }))
+    .await?;
     loop {
         // Cancel-safe: every arm only waits, so canceling one loses nothing.
         tokio::select! {
@@ -90,8 +99,8 @@ async fn run_session(
     }
 }
 
-/// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's ordinal in its
-/// workload.
+/// Simulates resource usage: up to one CPU and 1 GiB per task, derived from the task's ordinal in
+/// its workload.
 fn usage(assignment: &Assignment) -> wire::UsageReport {
     let used = |task: &dray_model::TaskId| {
         let permille = u64::from(task.slot) * 37 % 1000;
@@ -110,12 +119,16 @@ fn usage(assignment: &Assignment) -> wire::UsageReport {
     wire::UsageReport { tasks: assignment.tasks.keys().map(used).collect(), ..Default::default() }
 }
 
-/// Builds a simulated node's registration message, for a machine with 64 CPUs and 256 GiB of memory. Its
-/// addresses are fake, and nothing is ever sent to them.
+/// Builds a simulated node's registration message, for a machine with 64 CPUs and 256 GiB of
+/// memory. Its addresses are fake, and nothing is ever sent to them.
 fn hello(name: &str, number: u32) -> wire::Hello {
     let address = Ipv4Addr::from(u32::from(Ipv4Addr::new(198, 18, 0, 0)) + number);
-    let capacity =
-        v1::ResourceAmounts { cpu_millis: 64_000, memory_bytes: 256 << 30, pids: 100_000, disk_bytes: 0 };
+    let capacity = v1::ResourceAmounts {
+        cpu_millis: 64_000,
+        memory_bytes: 256 << 30,
+        pids: 100_000,
+        disk_bytes: 0,
+    };
     wire::Hello {
         name: name.into(),
         boot_id: "hollow".into(),

@@ -1,5 +1,7 @@
 //! The status reports that a hollow (simulated) node sends for the work assigned to it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_linux::clock::unix_ms;
 use dray_model::DesiredState;
 use dray_model::assignment::{Assignment, ImageReport, MigrationReport, TaskReport};
@@ -7,9 +9,9 @@ use dray_model::ids::{Epoch, MigrationId, TaskId};
 use dray_model::migration::{MigrationStats, Milestone};
 use dray_model::task::TaskPhase;
 use dray_proto::internal::Report;
-use std::collections::{BTreeMap, BTreeSet};
 
-/// The tasks, container images and migrations already reported in the current session with the scheduler.
+/// The tasks, container images and migrations already reported in the current session with the
+/// scheduler.
 #[derive(Debug, Default)]
 pub(crate) struct Reported {
     tasks: BTreeMap<TaskId, (Epoch, DesiredState)>,
@@ -18,8 +20,8 @@ pub(crate) struct Reported {
 }
 
 impl Reported {
-    /// Returns a simulated status report of what changed in `assignment`, if anything. Tasks start and stop
-    /// instantly, container images are present immediately, and every migration fails.
+    /// Returns a simulated status report of what changed in `assignment`, if anything. Tasks start
+    /// and stop instantly, container images are present immediately, and every migration fails.
     pub(crate) fn next(&mut self, assignment: &Assignment) -> Option<Report> {
         let report = Report {
             tasks: self.tasks(assignment).into_iter().map(Into::into).collect(),
@@ -38,8 +40,11 @@ impl Reported {
         for task in assignment.tasks.values() {
             let now = (task.epoch, task.desired);
             if self.tasks.insert(task.task.clone(), now) != Some(now) {
-                let phase =
-                    if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+                let phase = if task.desired == DesiredState::Run {
+                    TaskPhase::Running
+                } else {
+                    TaskPhase::Stopped
+                };
                 let report = TaskReport::new(task.task.clone(), task.epoch, phase, unix_ms());
                 reports.push(TaskReport { restarts: task.restarts, ..report });
             }
@@ -65,12 +70,16 @@ impl Reported {
     }
 
     fn migrations(&mut self, assignment: &Assignment) -> Vec<MigrationReport> {
-        let new =
-            assignment.migrations.values().filter(|migration| self.migrations.insert(migration.migration));
+        let new = assignment
+            .migrations
+            .values()
+            .filter(|migration| self.migrations.insert(migration.migration));
         let refuse = |migration: &dray_model::assignment::MigrationAssignment| MigrationReport {
             migration: migration.migration,
             side: migration.side,
-            milestone: Milestone::Failed { failure: "hollow nodes do not support migration".into() },
+            milestone: Milestone::Failed {
+                failure: "hollow nodes do not support migration".into(),
+            },
             stats: MigrationStats::default(),
         };
         new.map(refuse).collect()

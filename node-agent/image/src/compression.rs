@@ -1,5 +1,5 @@
-//! Detects the compression of a container image layer or archive from its magic bytes. Declared media types
-//! are not trusted.
+//! Detects the compression of a container image layer or archive from its magic bytes. Declared
+//! media types are not trusted.
 
 use std::io::{self, Cursor, Read};
 
@@ -9,9 +9,12 @@ use oci_spec::image::MediaType;
 const GZIP_MAGIC: [u8; 3] = [0x1f, 0x8b, 0x08];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// Returns the OCI media type of a layer with the same compression as `reader`, and the decompressed content.
-/// The input may be uncompressed, gzip (RFC 1952, including multi-member files) or Zstandard (RFC 8878).
-pub(crate) fn decompress<'r>(mut reader: impl Read + 'r) -> io::Result<(MediaType, Box<dyn Read + 'r>)> {
+/// Returns the OCI media type of a layer with the same compression as `reader`, and the
+/// decompressed content. The input may be uncompressed, gzip (RFC 1952, including multi-member
+/// files) or Zstandard (RFC 8878).
+pub(crate) fn decompress<'r>(
+    mut reader: impl Read + 'r,
+) -> io::Result<(MediaType, Box<dyn Read + 'r>)> {
     let mut start = Vec::with_capacity(ZSTD_MAGIC.len());
     reader.by_ref().take(ZSTD_MAGIC.len() as u64).read_to_end(&mut start)?;
     let whole = Cursor::new(start.clone()).chain(reader);
@@ -44,7 +47,10 @@ mod tests {
         gzip.write_all(text).expect("compress");
         let zstd = zstd::encode_all(&text[..], 1).expect("compress");
         assert_eq!(plain(text), (MediaType::ImageLayer, text.to_vec()));
-        assert_eq!(plain(&gzip.finish().expect("compress")), (MediaType::ImageLayerGzip, text.to_vec()));
+        assert_eq!(
+            plain(&gzip.finish().expect("compress")),
+            (MediaType::ImageLayerGzip, text.to_vec())
+        );
         assert_eq!(plain(&zstd), (MediaType::ImageLayerZstd, text.to_vec()));
     }
 

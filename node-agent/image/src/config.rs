@@ -1,4 +1,5 @@
-//! A container image's runtime configuration: entrypoint, environment, user and other container defaults.
+//! A container image's runtime configuration: entrypoint, environment, user and other container
+//! defaults.
 
 use oci_spec::image::{Config, ConfigBuilder, ImageConfiguration};
 
@@ -13,8 +14,8 @@ pub struct ImageConfig {
     pub command: Vec<String>,
     /// Environment variables, in the order of the container image's config.
     pub env: Vec<(String, String)>,
-    /// The user to run as: `user`, `uid`, `user:group` or `uid:gid`. Names are resolved in the container
-    /// image's `/etc/passwd` and `/etc/group`.
+    /// The user to run as: `user`, `uid`, `user:group` or `uid:gid`. Names are resolved in the
+    /// container image's `/etc/passwd` and `/etc/group`.
     pub user: String,
     /// Working directory, as an absolute path inside the container.
     pub working_dir: String,
@@ -40,10 +41,17 @@ impl ImageConfig {
 
         Ok(Self {
             // `ENTRYPOINT [""]` removes the entry point of the base image.
-            entrypoint: config.entrypoint().clone().filter(|words| *words != [""]).unwrap_or_default(),
+            entrypoint: config
+                .entrypoint()
+                .clone()
+                .filter(|words| *words != [""])
+                .unwrap_or_default(),
             volumes: list(config.volumes()),
             command: list(config.cmd()),
-            env: list(config.env()).iter().map(|entry| parse_env(entry)).collect::<Result<_, _>>()?,
+            env: list(config.env())
+                .iter()
+                .map(|entry| parse_env(entry))
+                .collect::<Result<_, _>>()?,
             user: config.user().clone().unwrap_or_default(),
             working_dir: parse_working_dir(config),
             stop_signal: config.stop_signal().clone().filter(|signal| !signal.is_empty()),
@@ -55,7 +63,8 @@ impl ImageConfig {
 
     /// Converts to the OCI image specification's config type.
     pub(crate) fn to_oci(&self) -> Config {
-        let env = self.env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>();
+        let env =
+            self.env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>();
         let mut config = ConfigBuilder::default()
             .entrypoint(self.entrypoint.clone())
             .cmd(self.command.clone())
@@ -122,7 +131,8 @@ mod tests {
 
     #[test]
     fn null_fields_are_unset() {
-        let nulls = parse(r#"{"Entrypoint":null,"Cmd":null,"Env":null,"ExposedPorts":null,"Labels":null}"#);
+        let nulls =
+            parse(r#"{"Entrypoint":null,"Cmd":null,"Env":null,"ExposedPorts":null,"Labels":null}"#);
         assert_eq!(nulls, Ok(ImageConfig::default()));
         assert_eq!(parse("null"), Ok(ImageConfig::default()));
     }

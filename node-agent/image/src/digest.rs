@@ -1,7 +1,7 @@
 //! Content digests of the form `sha256:<64 lowercase hex digits>`.
 //!
-//! Only SHA-256 is accepted. Every container image tool writes it, and a single algorithm rules out a
-//! downgrade to a weaker one.
+//! Only SHA-256 is accepted. Every container image tool writes it, and a single algorithm rules out
+//! a downgrade to a weaker one.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -63,7 +63,8 @@ impl Digest {
     }
 
     pub(crate) fn from_hex(hex: &str) -> Option<Self> {
-        let valid = hex.len() == HEX_LENGTH && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        let valid =
+            hex.len() == HEX_LENGTH && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         valid.then(|| Self { hex: hex.to_owned() })
     }
 }

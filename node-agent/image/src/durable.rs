@@ -4,8 +4,8 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
 use std::path::Path;
 
-/// Blocks until it has an exclusive `flock` on `path`, which lasts until the returned file is closed. Each
-/// call reopens the file, so the lock also excludes other threads of the same process.
+/// Blocks until it has an exclusive `flock` on `path`, which lasts until the returned file is
+/// closed. Each call reopens the file, so the lock also excludes other threads of the same process.
 pub(crate) fn lock_exclusive(path: &Path) -> io::Result<File> {
     let file = open_lock(path)?;
     file.lock().map(|()| file)

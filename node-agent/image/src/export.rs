@@ -18,15 +18,23 @@ const LAYOUT: &str = r#"{"imageLayoutVersion":"1.0.0"}"#;
 const MEDIA_TYPES: [(&str, &str); 4] = [
     ("application/vnd.docker.distribution.manifest.v2+json", OCI_MANIFEST),
     ("application/vnd.docker.container.image.v1+json", "application/vnd.oci.image.config.v1+json"),
-    ("application/vnd.docker.image.rootfs.diff.tar.gzip", "application/vnd.oci.image.layer.v1.tar+gzip"),
+    (
+        "application/vnd.docker.image.rootfs.diff.tar.gzip",
+        "application/vnd.oci.image.layer.v1.tar+gzip",
+    ),
     ("application/vnd.docker.image.rootfs.diff.tar", "application/vnd.oci.image.layer.v1.tar"),
 ];
 
 impl ImageStore {
-    /// Writes a container image as an OCI layout tar archive that also contains the `manifest.json` of
-    /// `docker save`. A Docker-format manifest is converted to OCI, because podman and skopeo reject it in a
-    /// layout. The conversion changes its digest.
-    pub fn save(&self, image: &Image, reference: &ImageReference, writer: impl Write) -> io::Result<()> {
+    /// Writes a container image as an OCI layout tar archive that also contains the `manifest.json`
+    /// of `docker save`. A Docker-format manifest is converted to OCI, because podman and skopeo
+    /// reject it in a layout. The conversion changes its digest.
+    pub fn save(
+        &self,
+        image: &Image,
+        reference: &ImageReference,
+        writer: impl Write,
+    ) -> io::Result<()> {
         let _shared = self.lock_shared()?;
         let text = std::fs::read_to_string(self.blob_path(image.platform_manifest_digest()))?;
         let text = MEDIA_TYPES.iter().fold(text, |text, (docker, oci)| text.replace(docker, oci));
@@ -41,7 +49,12 @@ impl ImageStore {
             append(&mut archive, name, text.len() as u64, text.as_bytes())?;
         }
         for blob in image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()) {
-            append(&mut archive, &path(blob), blob.size, File::open(self.blob_path(&blob.digest))?)?;
+            append(
+                &mut archive,
+                &path(blob),
+                blob.size,
+                File::open(self.blob_path(&blob.digest))?,
+            )?;
         }
         archive.into_inner()?.flush()
     }

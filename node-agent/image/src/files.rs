@@ -1,9 +1,9 @@
-//! Reads a container image's files as a container would see them, without mounting: applies overlayfs
-//! semantics to the unpacked layers.
+//! Reads a container image's files as a container would see them, without mounting: applies
+//! overlayfs semantics to the unpacked layers.
 //!
-//! The kernel never follows the image's symlinks here. They are read and resolved in user space, so they
-//! can't escape to the node's files. Unpacked layers are immutable, so a directory can't be swapped for a
-//! symlink during a lookup.
+//! The kernel never follows the image's symlinks here. They are read and resolved in user space, so
+//! they can't escape to the node's files. Unpacked layers are immutable, so a directory can't be
+//! swapped for a symlink during a lookup.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -39,9 +39,9 @@ impl<'a> ImageFiles<'a> {
         Self { layers }
     }
 
-    /// Resolves `path` within the container image to an absolute path without symlinks, whether or not the
-    /// file exists. Symlinks at or below the mount points in `covered` are not followed. A path with a
-    /// symlink loop is returned unchanged.
+    /// Resolves `path` within the container image to an absolute path without symlinks, whether or
+    /// not the file exists. Symlinks at or below the mount points in `covered` are not followed. A
+    /// path with a symlink loop is returned unchanged.
     pub fn resolve(&self, path: &Path, covered: &[PathBuf]) -> PathBuf {
         let mut left: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
         let mut reached = PathBuf::from("/");
@@ -52,7 +52,8 @@ impl<'a> ImageFiles<'a> {
                 Some("..") => drop(reached.pop()),
                 _ => reached.push(name),
             }
-            let file = self.find(&reached).filter(|_| !covered.iter().any(|dir| reached.starts_with(dir)));
+            let file =
+                self.find(&reached).filter(|_| !covered.iter().any(|dir| reached.starts_with(dir)));
             let Some(target) = file.and_then(|file| file.read_link().ok()) else { continue };
             links += 1;
             if links > LINKS_MAX {
@@ -69,8 +70,8 @@ impl<'a> ImageFiles<'a> {
         self.find(&self.resolve(path, &[]))?.symlink_metadata().ok()
     }
 
-    /// Opens `path`, following symlinks within the container image. Returns `None` unless it is a regular
-    /// file.
+    /// Opens `path`, following symlinks within the container image. Returns `None` unless it is a
+    /// regular file.
     pub fn open(&self, path: &Path) -> Option<File> {
         let file = self.find(&self.resolve(path, &[]))?;
         file.symlink_metadata().ok()?.is_file().then(|| File::open(file).ok())?
@@ -85,7 +86,8 @@ impl<'a> ImageFiles<'a> {
 
     /// Returns the UIDs and GIDs above 65535 that own a file in any layer of the container image.
     pub fn high_owners(&self) -> io::Result<BTreeSet<u32>> {
-        let of_layers: io::Result<Vec<_>> = self.layers.iter().map(|layer| high_owners(layer)).collect();
+        let of_layers: io::Result<Vec<_>> =
+            self.layers.iter().map(|layer| high_owners(layer)).collect();
         Ok(of_layers?.into_iter().flatten().collect())
     }
 
@@ -93,19 +95,23 @@ impl<'a> ImageFiles<'a> {
         self.sources(path).into_iter().next()
     }
 
-    /// Returns where each image layer that provides the symlink-free `path` stores it on disk, topmost layer
-    /// first. Only a directory can come from several layers.
+    /// Returns where each image layer that provides the symlink-free `path` stores it on disk,
+    /// topmost layer first. Only a directory can come from several layers.
     pub(crate) fn sources(&self, path: &Path) -> Vec<PathBuf> {
         let roots: Vec<_> = self.layers.iter().rev().cloned().collect();
-        path.iter().filter(|name| *name != "/").fold(roots, |parents, name| children(&parents, name))
+        path.iter()
+            .filter(|name| *name != "/")
+            .fold(roots, |parents, name| children(&parents, name))
     }
 }
 
-/// Looks up `name` in the directories that overlayfs would merge, honoring whiteouts and opaque directories.
+/// Looks up `name` in the directories that overlayfs would merge, honoring whiteouts and opaque
+/// directories.
 fn children(parents: &[PathBuf], name: &OsStr) -> Vec<PathBuf> {
     let is_directory = |path: &&PathBuf| path.symlink_metadata().is_ok_and(|found| found.is_dir());
     let mut found = Vec::new();
-    for child in parents.iter().filter(is_directory).filter(|_| name != "..").map(|parent| parent.join(name))
+    for child in
+        parents.iter().filter(is_directory).filter(|_| name != "..").map(|parent| parent.join(name))
     {
         let Ok(metadata) = child.symlink_metadata() else { continue };
         let is_whiteout = metadata.file_type().is_char_device() && metadata.rdev() == 0;
@@ -138,18 +144,26 @@ pub(crate) fn record_summary(layer: &Path) -> io::Result<()> {
 
     let mut sum = 0_u64;
     walk(layer, |entry, found| {
-        sum = sum
-            .wrapping_add(XxHash3_64::oneshot_with_seed(found.ino(), entry.file_name().as_encoded_bytes()));
+        sum = sum.wrapping_add(XxHash3_64::oneshot_with_seed(
+            found.ino(),
+            entry.file_name().as_encoded_bytes(),
+        ));
     })?;
     Ok(lsetxattr(layer, INODES, &sum.to_le_bytes(), XattrFlags::empty())?)
 }
 
-/// Returns the UIDs and GIDs above 65535 that own files in an image layer. The first call scans the layer and
-/// caches the result in an xattr.
+/// Returns the UIDs and GIDs above 65535 that own files in an image layer. The first call scans the
+/// layer and caches the result in an xattr.
 fn high_owners(layer: &Path) -> io::Result<BTreeSet<u32>> {
     let mut cached = [0_u8; HIGH_OWNERS_MAX * size_of::<u32>()];
     if let Ok(length) = lgetxattr(layer, HIGH_OWNERS, &mut cached[..]) {
-        return Ok(cached[..length].as_chunks().0.iter().copied().map(u32::from_le_bytes).collect());
+        return Ok(cached[..length]
+            .as_chunks()
+            .0
+            .iter()
+            .copied()
+            .map(u32::from_le_bytes)
+            .collect());
     }
     let mut owners = BTreeSet::new();
     walk(layer, |_, found| owners.extend([found.uid(), found.gid()]))?;

@@ -1,5 +1,5 @@
-//! Garbage collection of container images: removes the blobs and unpacked layers that no named image
-//! references.
+//! Garbage collection of container images: removes the blobs and unpacked layers that no named
+//! image references.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -30,7 +30,8 @@ pub enum GcError {
     /// The container image store could not be read.
     #[error("failed to garbage-collect images")]
     Store(#[from] StoreError),
-    /// A container image's manifest or config is unreadable, so its blobs are unknown. Nothing was removed.
+    /// A container image's manifest or config is unreadable, so its blobs are unknown. Nothing was
+    /// removed.
     #[error("failed to garbage-collect images: cannot read image {manifest}")]
     Image {
         manifest: Digest,
@@ -53,11 +54,12 @@ struct LiveSet {
 }
 
 impl ImageStore {
-    /// Removes the blobs and layers that no named container image references. Fails with [`GcError::Busy`]
-    /// instead of waiting if the image store is in use.
+    /// Removes the blobs and layers that no named container image references. Fails with
+    /// [`GcError::Busy`] instead of waiting if the image store is in use.
     pub fn collect_garbage(&self) -> Result<GcSummary, GcError> {
         let path = self.lock_path();
-        let lock = durable::try_lock_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
+        let lock =
+            durable::try_lock_exclusive(&path).map_err(|cause| io_error("lock", &path, cause))?;
         let Some(_exclusive) = lock else { return Err(GcError::Busy) };
         let needed = self.live_set()?;
         self.clear_tmp()?;
@@ -78,8 +80,8 @@ impl ImageStore {
             let image = self
                 .image(&manifest)
                 .map_err(|cause| GcError::Image { manifest: manifest.clone(), cause })?;
-            // The synthetic layer that holds an image's implied directories is named after the manifest
-            // digest.
+            // The synthetic layer that holds an image's implied directories is named after the
+            // manifest digest.
             needed.layers.insert(manifest.clone());
             needed.blobs.insert(manifest);
             needed.blobs.extend(image.blobs().map(|blob| blob.digest.clone()));
@@ -98,12 +100,18 @@ struct Sweep {
 }
 
 impl Sweep {
-    fn remove_others(&mut self, dir: &Path, keep: &BTreeSet<Digest>) -> Result<BTreeSet<Digest>, StoreError> {
+    fn remove_others(
+        &mut self,
+        dir: &Path,
+        keep: &BTreeSet<Digest>,
+    ) -> Result<BTreeSet<Digest>, StoreError> {
         let mut removed = BTreeSet::new();
         for entry in fs::read_dir(dir).map_err(|cause| io_error("list", dir, cause))? {
             let entry = entry.map_err(|cause| io_error("list", dir, cause))?;
             // Entries that aren't named after a digest were not created by the store.
-            let Some(digest) = entry.file_name().to_str().and_then(Digest::from_hex) else { continue };
+            let Some(digest) = entry.file_name().to_str().and_then(Digest::from_hex) else {
+                continue;
+            };
             if keep.contains(&digest) {
                 continue;
             }

@@ -1,9 +1,11 @@
 //! Parses a container image's `HEALTHCHECK`, a Docker extension to the OCI image config.
 
-use serde::Deserialize;
 use std::time::Duration;
 
-/// A container image's health check command and timing. `None` means that the image doesn't set the value.
+use serde::Deserialize;
+
+/// A container image's health check command and timing. `None` means that the image doesn't set the
+/// value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Healthcheck {
     /// The executable and its arguments.
@@ -41,10 +43,11 @@ struct RawHealthcheck {
 }
 
 impl Healthcheck {
-    /// Parses the health check from an image's config. Returns `None` if it is absent, disabled (`NONE`) or
-    /// malformed; a malformed health check doesn't invalidate the image.
+    /// Parses the health check from an image's config. Returns `None` if it is absent, disabled
+    /// (`NONE`) or malformed; a malformed health check doesn't invalidate the image.
     pub(crate) fn read(configuration: &[u8]) -> Option<Healthcheck> {
-        let raw = serde_json::from_slice::<Configuration>(configuration).ok()?.config?.healthcheck?;
+        let raw =
+            serde_json::from_slice::<Configuration>(configuration).ok()?.config?.healthcheck?;
         let time = |nanos: u64| Some(Duration::from_nanos(nanos)).filter(|time| !time.is_zero());
         Some(Healthcheck {
             command: command(&raw.test)?,
@@ -72,7 +75,9 @@ mod tests {
     #[test]
     fn parses_docker_healthchecks() {
         let read = |check: &str| {
-            Healthcheck::read(format!(r#"{{"config":{{"Cmd":["x"],"Healthcheck":{check}}}}}"#).as_bytes())
+            Healthcheck::read(
+                format!(r#"{{"config":{{"Cmd":["x"],"Healthcheck":{check}}}}}"#).as_bytes(),
+            )
         };
         let plain = |command: &[&str]| Healthcheck {
             command: command.iter().map(|word| (*word).to_owned()).collect(),
@@ -81,7 +86,10 @@ mod tests {
             start_period: None,
             retries: None,
         };
-        assert_eq!(read(r#"{"Test":["CMD","redis-cli","ping"]}"#), Some(plain(&["redis-cli", "ping"])));
+        assert_eq!(
+            read(r#"{"Test":["CMD","redis-cli","ping"]}"#),
+            Some(plain(&["redis-cli", "ping"]))
+        );
         let full = Healthcheck {
             interval: Some(Duration::from_secs(5)),
             retries: Some(10),

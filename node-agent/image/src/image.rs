@@ -1,12 +1,12 @@
 //! Loads and validates a container image's manifest and config.
 
-use crate::digest::{Blob, Digest, DigestError};
 use std::{fs, io};
 
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageManifest};
 use serde::de::DeserializeOwned;
 
 use crate::config::{ConfigError, ImageConfig};
+use crate::digest::{Blob, Digest, DigestError};
 use crate::healthcheck::Healthcheck;
 use crate::manifest::{ManifestOrIndex, Platform, PlatformError};
 use crate::store::ImageStore;
@@ -14,17 +14,18 @@ use crate::store::ImageStore;
 /// overlayfs's `OVL_MAX_STACK`. Each layer takes a loop device.
 const LAYERS_MAX: usize = 500;
 
-/// Maximum size of a container image's manifest or config. Real ones are small, so anything larger is an
-/// attack or a mistake.
+/// Maximum size of a container image's manifest or config. Real ones are small, so anything larger
+/// is an attack or a mistake.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
 
 /// A container image whose manifest, config and layer blobs are all in the node's image store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// The manifest digest, which identifies the container image. For an image pulled by the digest of a
-    /// multi-platform index, this is the index digest.
+    /// The manifest digest, which identifies the container image. For an image pulled by the digest
+    /// of a multi-platform index, this is the index digest.
     pub manifest: Digest,
-    /// If `manifest` is a multi-platform OCI index, the manifest selected from it for this node's platform.
+    /// If `manifest` is a multi-platform OCI index, the manifest selected from it for this node's
+    /// platform.
     pub platform_manifest: Option<Blob>,
     /// The CPU architecture, by its OCI name (`amd64`, `arm64`).
     pub architecture: String,
@@ -68,7 +69,8 @@ pub enum ImageError {
     /// The container image's manifest or config contains a malformed or non-SHA-256 digest.
     #[error("{document} {digest} has an invalid blob reference")]
     Digest {
-        /// Which of the image's documents contains the invalid digest: `manifest` or `configuration`.
+        /// Which of the image's documents contains the invalid digest: `manifest` or
+        /// `configuration`.
         document: &'static str,
         /// Digest of the image manifest or config that contains the invalid blob reference.
         digest: Digest,
@@ -106,27 +108,40 @@ impl Image {
         mut read: impl FnMut(&Digest) -> io::Result<Vec<u8>>,
     ) -> Result<Self, ImageError> {
         let mut document = |document, digest: &Digest| {
-            read(digest).map_err(|cause| ImageError::Read { document, digest: digest.clone(), cause })
+            read(digest).map_err(|cause| ImageError::Read {
+                document,
+                digest: digest.clone(),
+                cause,
+            })
         };
         let named = document("manifest", digest)?;
-        let platform_manifest =
-            parse::<ManifestOrIndex>("manifest", digest, &named)?.select_platform(&Platform::host())?;
-        let own = platform_manifest
-            .as_ref()
-            .map_or(Ok(named), |platform_manifest| document("manifest", &platform_manifest.digest))?;
+        let platform_manifest = parse::<ManifestOrIndex>("manifest", digest, &named)?
+            .select_platform(&Platform::host())?;
+        let own = platform_manifest.as_ref().map_or(Ok(named), |platform_manifest| {
+            document("manifest", &platform_manifest.digest)
+        })?;
         let manifest: ImageManifest = parse("manifest", digest, &own)?;
         let config_blob = blob("manifest", digest, manifest.config())?;
         let bytes = document("configuration", &config_blob.digest)?;
-        let configuration: ImageConfiguration = parse("configuration", &config_blob.digest, &bytes)?;
+        let configuration: ImageConfiguration =
+            parse("configuration", &config_blob.digest, &bytes)?;
         let config = ImageConfig::from_oci(&configuration)
             .map_err(|cause| ImageError::Config { digest: config_blob.digest.clone(), cause })?;
         let config = ImageConfig { healthcheck: Healthcheck::read(&bytes), ..config };
         let layers = pair_layers(digest, &manifest, &config_blob.digest, &configuration)?;
         let architecture = configuration.architecture().to_string();
-        Ok(Self { manifest: digest.clone(), platform_manifest, architecture, config_blob, config, layers })
+        Ok(Self {
+            manifest: digest.clone(),
+            platform_manifest,
+            architecture,
+            config_blob,
+            config,
+            layers,
+        })
     }
 
-    /// The digest of the platform-specific manifest that lists the image's layers, never that of an index.
+    /// The digest of the platform-specific manifest that lists the image's layers, never that of an
+    /// index.
     pub fn platform_manifest_digest(&self) -> &Digest {
         self.platform_manifest.as_ref().map_or(&self.manifest, |chosen| &chosen.digest)
     }
@@ -154,7 +169,11 @@ fn parse<T: DeserializeOwned>(
     serde_json::from_slice(bytes).map_err(malformed)
 }
 
-fn blob(document: &'static str, digest: &Digest, descriptor: &Descriptor) -> Result<Blob, ImageError> {
+fn blob(
+    document: &'static str,
+    digest: &Digest,
+    descriptor: &Descriptor,
+) -> Result<Blob, ImageError> {
     let name = parse_digest(document, digest, descriptor.digest().as_ref())?;
     Ok(Blob { digest: name, size: descriptor.size() })
 }

@@ -1,8 +1,8 @@
-//! Imports container images from OCI layout archives, Docker archives and plain root file system tars.
-//! Archives may be compressed.
+//! Imports container images from OCI layout archives, Docker archives and plain root file system
+//! tars. Archives may be compressed.
 //!
-//! All blobs are staged and verified first. An image only becomes visible in the last step, when its
-//! reference is stored, so a failed import leaves nothing behind.
+//! All blobs are staged and verified first. An image only becomes visible in the last step, when
+//! its reference is stored, so a failed import leaves nothing behind.
 
 mod archive;
 mod commit;
@@ -13,28 +13,28 @@ mod rootfs;
 
 mod staging;
 
-use crate::manifest::host_architecture;
 use std::io::Read;
 
 use self::archive::ImageArchive;
+pub use self::commit::CommitOptions;
+pub use self::error::ImportError;
+pub(crate) use self::oci::REF_NAME;
 use self::staging::Staging;
 use crate::config::ImageConfig;
 use crate::digest::{Blob, Digest};
 use crate::image::{Image, MAX_DOCUMENT_BYTES};
+use crate::manifest::host_architecture;
 use crate::reference::ImageReference;
 use crate::store::ImageStore;
 use crate::stream::read_document;
-
-pub use self::commit::CommitOptions;
-pub use self::error::ImportError;
-pub(crate) use self::oci::REF_NAME;
 
 /// Options for importing container images.
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
     /// The name to give the imported container image. If `None`, the names in the archive are used.
     pub reference: Option<ImageReference>,
-    /// The CPU architecture to select from a multi-platform image, by its OCI name (`amd64`, `arm64`).
+    /// The CPU architecture to select from a multi-platform image, by its OCI name (`amd64`,
+    /// `arm64`).
     pub architecture: String,
     /// Maximum total size of an image archive's files after decompression.
     pub max_bytes: u64,
@@ -61,8 +61,8 @@ struct Candidate {
 }
 
 impl ImageStore {
-    /// Imports the images in an OCI layout or `docker save` archive, which may be uncompressed, gzip or zstd.
-    /// Returns one entry per image name.
+    /// Imports the images in an OCI layout or `docker save` archive, which may be uncompressed,
+    /// gzip or zstd. Returns one entry per image name.
     pub fn import(
         &self,
         reader: impl Read,
@@ -74,7 +74,11 @@ impl ImageStore {
             Some(candidates) => candidates,
             None => docker::find_images(&archive, &mut staging)?.ok_or(ImportError::NotAnImage)?,
         };
-        self.publish(staging, choose(candidates, options.reference.as_ref())?, &options.architecture)
+        self.publish(
+            staging,
+            choose(candidates, options.reference.as_ref())?,
+            &options.architecture,
+        )
     }
 
     /// Creates a single-layer container image from a tar of a root file system.
@@ -90,8 +94,9 @@ impl ImageStore {
         Ok(self.publish(staging, vec![(reference, manifest)], &options.architecture)?.remove(0))
     }
 
-    /// Verifies the images with the given manifests, and moves them from the staging directory into the image
-    /// store under the given names. Blobs are committed before names, so a name never refers to a missing blob.
+    /// Verifies the images with the given manifests, and moves them from the staging directory into
+    /// the image store under the given names. Blobs are committed before names, so a name never
+    /// refers to a missing blob.
     fn publish(
         &self,
         mut staging: Staging<'_>,
@@ -104,7 +109,8 @@ impl ImageStore {
             imported.push(ImportedImage { reference: reference.clone(), image });
         }
         for ImportedImage { image, .. } in &imported {
-            let digests = std::iter::once(&image.manifest).chain(image.blobs().map(|blob| &blob.digest));
+            let digests =
+                std::iter::once(&image.manifest).chain(image.blobs().map(|blob| &blob.digest));
             let failed = |cause| ImportError::Commit { manifest: image.manifest.clone(), cause };
             staging.commit(digests).map_err(failed)?;
         }
@@ -119,8 +125,10 @@ fn choose(
     wanted: Option<&ImageReference>,
 ) -> Result<Vec<(ImageReference, Digest)>, ImportError> {
     let Some(wanted) = wanted else { return choose_all(candidates) };
-    let names: Vec<String> = candidates.iter().flat_map(|candidate| candidate.names.clone()).collect();
-    let is_wanted = |name: &String| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short());
+    let names: Vec<String> =
+        candidates.iter().flat_map(|candidate| candidate.names.clone()).collect();
+    let is_wanted =
+        |name: &String| name.parse::<ImageReference>().is_ok_and(|name| name == wanted.short());
     let is_named = |candidate: &Candidate| candidate.names.iter().any(is_wanted);
     let pinned = |candidate: &Candidate| wanted.digest() == Some(&candidate.manifest);
     let only = candidates.len() == 1;
@@ -145,9 +153,13 @@ fn choose_all(candidates: Vec<Candidate>) -> Result<Vec<(ImageReference, Digest)
     if named.is_empty() { Err(ImportError::Nameless) } else { Ok(named) }
 }
 
-/// Loads a container image from the import's staging directory, and verifies its architecture and that all of
-/// its blobs are present.
-fn check_image(manifest: &Digest, architecture: &str, staging: &Staging<'_>) -> Result<Image, ImportError> {
+/// Loads a container image from the import's staging directory, and verifies its architecture and
+/// that all of its blobs are present.
+fn check_image(
+    manifest: &Digest,
+    architecture: &str,
+    staging: &Staging<'_>,
+) -> Result<Image, ImportError> {
     let read = |digest: &Digest| read_document(staging.open(digest)?, MAX_DOCUMENT_BYTES);
     let image = Image::read(manifest, read)
         .map_err(|cause| ImportError::Image { manifest: manifest.clone(), cause })?;
@@ -167,8 +179,8 @@ fn check_image(manifest: &Digest, architecture: &str, staging: &Staging<'_>) -> 
     Ok(image)
 }
 
-/// Writes a generated image manifest or config to the import's staging directory. JSON keys are sorted, so
-/// that equal values have equal digests.
+/// Writes a generated image manifest or config to the import's staging directory. JSON keys are
+/// sorted, so that equal values have equal digests.
 fn stage_json(value: &serde_json::Value, staging: &mut Staging<'_>) -> Result<Blob, ImportError> {
     staging.add(value.to_string().as_bytes()).map_err(ImportError::Staging)
 }

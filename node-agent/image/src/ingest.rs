@@ -1,13 +1,13 @@
-//! Streams a container image into the node's image store blob by blob, as received from a registry or another
-//! node.
+//! Streams a container image into the node's image store blob by blob, as received from a registry
+//! or another node.
 //!
 //! ```text
 //! chunks --> hashed, written to tmp/ --> digest checked --> fsync --> blobs/
 //!               '--> on a second thread: unpacked, diff id checked --> layers/
 //! ```
 //!
-//! The image only becomes visible in the last step, when its reference is stored. Garbage collection removes
-//! the leftovers of an incomplete ingest.
+//! The image only becomes visible in the last step, when its reference is stored. Garbage
+//! collection removes the leftovers of an incomplete ingest.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -26,22 +26,23 @@ use crate::unpack::{LayerError, UnpackLimits};
 /// Maximum number of chunks queued for the thread that unpacks an image layer.
 const UNPACK_QUEUE_CHUNKS: usize = 64;
 
-/// An in-progress write of a container image to the image store. Blocks garbage collection while it exists.
+/// An in-progress write of a container image to the image store. Blocks garbage collection while it
+/// exists.
 #[derive(Debug)]
 pub struct ImageIngest {
     store: ImageStore,
     _lock: File,
 }
 
-/// The exclusive right to fetch a missing container image blob. Other fetchers of the same blob wait until
-/// the claim is dropped.
+/// The exclusive right to fetch a missing container image blob. Other fetchers of the same blob
+/// wait until the claim is dropped.
 #[derive(Debug)]
 pub struct BlobClaim {
     _lock: File,
 }
 
-/// A container image's JSON documents by digest: its manifest, its config and, if the image is identified by
-/// one, its multi-platform index.
+/// A container image's JSON documents by digest: its manifest, its config and, if the image is
+/// identified by one, its multi-platform index.
 #[derive(Debug, Default)]
 pub struct ImageDocuments(BTreeMap<Digest, Vec<u8>>);
 
@@ -61,7 +62,8 @@ pub enum IngestError {
 impl ImageStore {
     /// Starts writing a container image to the image store.
     pub fn start_ingest(&self) -> Result<ImageIngest, StoreError> {
-        let lock = self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
+        let lock =
+            self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         Ok(ImageIngest { store: self.clone(), _lock: lock })
     }
 }
@@ -72,9 +74,12 @@ impl ImageDocuments {
         self.0.insert(Digest::of(&bytes), bytes);
     }
 
-    /// Parses the container image with the given digest from the collected manifest, config and index.
+    /// Parses the container image with the given digest from the collected manifest, config and
+    /// index.
     pub fn image(&self, digest: &Digest) -> Result<Image, ImageError> {
-        Image::read(digest, |digest| self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into()))
+        Image::read(digest, |digest| {
+            self.0.get(digest).cloned().ok_or(io::ErrorKind::NotFound.into())
+        })
     }
 }
 
@@ -84,8 +89,8 @@ impl ImageIngest {
         self.store.blob_path(&blob.digest).metadata().is_ok_and(|file| file.len() == blob.size)
     }
 
-    /// Waits until no one else is fetching `blob`, then takes the lock for fetching it. Returns `None` if the
-    /// image store has the blob by then.
+    /// Waits until no one else is fetching `blob`, then takes the lock for fetching it. Returns
+    /// `None` if the image store has the blob by then.
     pub fn claim(&self, blob: &Blob) -> io::Result<Option<BlobClaim>> {
         let path = self.store.tmp_dir().join(format!("{}.claim", blob.digest.hex()));
         let lock = durable::lock_exclusive(&path)?;
@@ -93,7 +98,11 @@ impl ImageIngest {
     }
 
     /// Verifies a blob's digest and size, and adds it to the container image store.
-    pub fn add_blob(&self, blob: &Blob, chunks: impl Iterator<Item: AsRef<[u8]>>) -> Result<(), IngestError> {
+    pub fn add_blob(
+        &self,
+        blob: &Blob,
+        chunks: impl Iterator<Item: AsRef<[u8]>>,
+    ) -> Result<(), IngestError> {
         let mut file = NamedTempFile::new_in(self.store.tmp_dir())?;
         let mut hasher = Hasher::default();
         let mut size = 0;
@@ -129,11 +138,16 @@ impl ImageIngest {
         let (copies, rest) = mpsc::sync_channel(UNPACK_QUEUE_CHUNKS);
         let reader = ChunkReader { current: Cursor::default(), rest };
         std::thread::scope(|scope| {
-            let unpacking = scope.spawn(|| self.store.ensure_layer_from(layer, limits, || Ok(reader)));
-            // Read the whole blob even if unpacking fails early, because a digest mismatch is the more useful
-            // error.
-            self.add_blob(&layer.blob, chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))))?;
-            let unpacked = unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            let unpacking =
+                scope.spawn(|| self.store.ensure_layer_from(layer, limits, || Ok(reader)));
+            // Read the whole blob even if unpacking fails early, because a digest mismatch is the
+            // more useful error.
+            self.add_blob(
+                &layer.blob,
+                chunks.inspect(move |chunk| drop(copies.send(chunk.clone()))),
+            )?;
+            let unpacked =
+                unpacking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             if let Some(bytes) = unpacked {
                 self.store.mark_verified(layer, bytes);
             }
@@ -152,8 +166,8 @@ impl ImageIngest {
         Ok(())
     }
 
-    /// Makes the container image visible in the image store under `reference`. Fails if any of its blobs is
-    /// missing.
+    /// Makes the container image visible in the image store under `reference`. Fails if any of its
+    /// blobs is missing.
     pub fn finish(&self, reference: &ImageReference, image: &Image) -> Result<(), StoreError> {
         if let Some(blob) = image.blobs().find(|blob| !self.has(blob)) {
             let path = self.store.blob_path(&blob.digest);

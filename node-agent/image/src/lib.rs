@@ -1,5 +1,5 @@
-//! A node's container image store: a directory that is filled from archives or blob by blob, and whose images
-//! are unpacked into overlayfs layers.
+//! A node's container image store: a directory that is filled from archives or blob by blob, and
+//! whose images are unpacked into overlayfs layers.
 //!
 //! This crate verifies, stores, unpacks and exports images. It never runs anything, and never
 //! trusts an archive's own metadata. All calls block and use `std::io` readers and writers.
@@ -47,4 +47,6 @@ pub use manifest::{Descriptor, ManifestOrIndex, OCI_MANIFEST, Platform, Platform
 pub use reference::{ImageReference, ReferenceError};
 pub use reserve::DiskReserve;
 pub use store::{ImageStore, StoreError};
-pub use unpack::{EntryError, LayerError, UnpackError, UnpackLimits, rebuild_layer, stack_in_directories};
+pub use unpack::{
+    EntryError, LayerError, UnpackError, UnpackLimits, rebuild_layer, stack_in_directories,
+};

@@ -1,4 +1,5 @@
-//! Container image manifests and indexes as served by registries, and platform selection from an index.
+//! Container image manifests and indexes as served by registries, and platform selection from an
+//! index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -58,18 +59,23 @@ pub struct PlatformError {
 }
 
 impl ManifestOrIndex {
-    /// Selects the manifest for `wanted` from an index. Returns `None` if this document is not an index. If
-    /// `wanted` has no variant, the lowest variant is selected, because it runs on the most CPUs.
+    /// Selects the manifest for `wanted` from an index. Returns `None` if this document is not an
+    /// index. If `wanted` has no variant, the lowest variant is selected, because it runs on the
+    /// most CPUs.
     pub fn select_platform(&self, wanted: &Platform) -> Result<Option<Blob>, PlatformError> {
         let Some(listed) = &self.manifests else { return Ok(None) };
-        let fitting =
-            listed.iter().filter(|entry| entry.platform.as_ref().is_none_or(|has| has.matches(wanted)));
-        let best = fitting
-            .min_by_key(|entry| (entry.platform.is_none(), entry.platform.as_ref().map(|p| &p.variant)));
+        let fitting = listed
+            .iter()
+            .filter(|entry| entry.platform.as_ref().is_none_or(|has| has.matches(wanted)));
+        let best = fitting.min_by_key(|entry| {
+            (entry.platform.is_none(), entry.platform.as_ref().map(|p| &p.variant))
+        });
         best.map(|entry| Some(entry.blob())).ok_or_else(|| {
             // Docker lists attestations as images for `unknown/unknown`.
-            let offered =
-                listed.iter().filter_map(|entry| entry.platform.as_ref()).filter(|p| p.os != "unknown");
+            let offered = listed
+                .iter()
+                .filter_map(|entry| entry.platform.as_ref())
+                .filter(|p| p.os != "unknown");
             PlatformError {
                 wanted: wanted.to_string(),
                 available: offered.map(Platform::to_string).collect(),
@@ -107,7 +113,8 @@ impl FromStr for Platform {
             [os, architecture, variant] => (os, architecture, Some(variant.to_owned())),
             _ => {
                 return Err(format!(
-                    "invalid platform {text:?}: expected a value like linux/amd64 or linux/amd64/v3"
+                    "invalid platform {text:?}: expected a value like linux/amd64 or \
+                     linux/amd64/v3"
                 ));
             }
         };
@@ -138,7 +145,8 @@ mod tests {
 
     #[test]
     fn selects_manifest_by_platform() {
-        let offered = ["windows/amd64", "linux/amd64/v3", "linux/amd64", "linux/arm64/v8", "unknown/unknown"];
+        let offered =
+            ["windows/amd64", "linux/amd64/v3", "linux/amd64", "linux/arm64/v8", "unknown/unknown"];
         let entry = |text: &str| Descriptor {
             media_type: String::new(),
             digest: Digest::of(text.as_bytes()),

@@ -1,7 +1,7 @@
 //! Parses the pax extended header records of a tar entry (pax(1), "pax Extended Header").
 //!
-//! The `tar` crate ends a record at the first line feed, but file capabilities and ACLs are binary and may
-//! contain that byte. This parser uses each record's length prefix instead.
+//! The `tar` crate ends a record at the first line feed, but file capabilities and ACLs are binary
+//! and may contain that byte. This parser uses each record's length prefix instead.
 
 use std::io;
 
@@ -15,18 +15,23 @@ pub(crate) const BLOCK_BYTES: usize = 512;
 pub(crate) struct PaxRecords<'a>(Vec<(&'a [u8], &'a [u8])>);
 
 impl<'a> PaxRecords<'a> {
-    /// Extracts the pax records from the raw bytes between the content of one tar entry and the content of
-    /// the next.
+    /// Extracts the pax records from the raw bytes between the content of one tar entry and the
+    /// content of the next.
     pub(crate) fn from_headers(bytes: &'a [u8]) -> io::Result<Self> {
-        let malformed = || io::Error::new(io::ErrorKind::InvalidData, "malformed pax extended header");
+        let malformed =
+            || io::Error::new(io::ErrorKind::InvalidData, "malformed pax extended header");
         // Skip the previous entry's padding.
         let mut rest = &bytes[bytes.len() % BLOCK_BYTES..];
         while let Some((header, after)) = rest.split_at_checked(BLOCK_BYTES) {
             let header = Header::from_byte_slice(header);
-            let size = || usize::try_from(header.entry_size().ok()?).ok().filter(|size| *size <= after.len());
+            let size = || {
+                usize::try_from(header.entry_size().ok()?).ok().filter(|size| *size <= after.len())
+            };
             match header.entry_type() {
                 EntryType::XHeader => {
-                    return size().and_then(|size| Self::parse(&after[..size])).ok_or_else(malformed);
+                    return size()
+                        .and_then(|size| Self::parse(&after[..size]))
+                        .ok_or_else(malformed);
                 }
                 EntryType::GNULongName | EntryType::GNULongLink => {
                     rest = &after[size().ok_or_else(malformed)?.next_multiple_of(BLOCK_BYTES)..];
@@ -42,7 +47,8 @@ impl<'a> PaxRecords<'a> {
         let mut records = Vec::new();
         while !bytes.is_empty() {
             let space = bytes.iter().position(|byte| *byte == b' ')?;
-            let (record, rest) = bytes.split_at_checked(usize::try_from(number(&bytes[..space])?).ok()?)?;
+            let (record, rest) =
+                bytes.split_at_checked(usize::try_from(number(&bytes[..space])?).ok()?)?;
             let record = record.get(space + 1..)?.strip_suffix(b"\n")?;
             let equals = record.iter().position(|byte| *byte == b'=')?;
             records.push((&record[..equals], &record[equals + 1..]));

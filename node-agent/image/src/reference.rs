@@ -1,9 +1,10 @@
 //! Container image references of the form `[host[:port]/]name[:tag][@digest]`.
 //!
-//! Parsing is strict: a reference that violates the grammar of the OCI distribution specification is rejected
-//! with an error that names the invalid part. References are normalized the way `docker` displays them: the
-//! tag defaults to `latest` if there is neither tag nor digest, and `docker.io/library/redis` becomes
-//! `redis`. `dray_model::image` applies the same rule to workload manifests.
+//! Parsing is strict: a reference that violates the grammar of the OCI distribution specification
+//! is rejected with an error that names the invalid part. References are normalized the way
+//! `docker` displays them: the tag defaults to `latest` if there is neither tag nor digest, and
+//! `docker.io/library/redis` becomes `redis`. `dray_model::image` applies the same rule to workload
+//! manifests.
 
 use std::fmt;
 use std::str::FromStr;
@@ -49,14 +50,14 @@ impl ImageReference {
         self.digest.as_ref()
     }
 
-    /// Returns this reference pinned to `digest`, such as `redis:7@sha256:…`. A pinned reference keeps
-    /// identifying the same content when the tag moves.
+    /// Returns this reference pinned to `digest`, such as `redis:7@sha256:…`. A pinned reference
+    /// keeps identifying the same content when the tag moves.
     pub fn pinned(&self, digest: &Digest) -> Self {
         Self { digest: Some(digest.clone()), ..self.clone() }
     }
 
-    /// Returns the image reference as written in image archives: the name with its tag, or with its digest if
-    /// it has no tag.
+    /// Returns the image reference as written in image archives: the name with its tag, or with its
+    /// digest if it has no tag.
     pub(crate) fn short(&self) -> Self {
         let digest = if self.tag.is_some() { None } else { self.digest.clone() };
         Self { name: self.name.clone(), tag: self.tag.clone(), digest }
@@ -102,7 +103,9 @@ impl fmt::Display for ImageReference {
 fn parse(text: &str) -> Result<ImageReference, String> {
     let (rest, digest) = match text.split_once('@') {
         Some((_, "")) => return Err("the digest is empty".into()),
-        Some((rest, digest)) => (rest, Some(digest.parse().map_err(|error: DigestError| error.to_string())?)),
+        Some((rest, digest)) => {
+            (rest, Some(digest.parse().map_err(|error: DigestError| error.to_string())?))
+        }
         None => (text, None),
     };
     let (name, tag) = split_tag(rest);
@@ -137,15 +140,16 @@ fn check_name(name: &str) -> Result<(), String> {
         Some((host, path)) if is_host(host) => path,
         Some(_) | None => name,
     };
-    let rule = "must consist of lowercase letters and digits, separated by `.`, `_`, `__` or dashes";
+    let rule =
+        "must consist of lowercase letters and digits, separated by `.`, `_`, `__` or dashes";
     match path.split('/').find(|part| !is_component(part)) {
         Some(part) => Err(format!("name component `{part}` {rule}")),
         None => Ok(()),
     }
 }
 
-/// Whether the first component of a container image's name is a registry host: it must be `localhost` or
-/// contain a dot or a port.
+/// Whether the first component of a container image's name is a registry host: it must be
+/// `localhost` or contain a dot or a port.
 fn is_host(text: &str) -> bool {
     let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
     let distinct = host == "localhost" || host.contains('.') || port.is_some();
@@ -213,7 +217,11 @@ mod tests {
             let reference: ImageReference = text.parse().expect(text);
             assert_eq!(reference.to_string(), display);
             assert_eq!((reference.name(), reference.tag()), (name, tag), "{text}");
-            assert_eq!(reference.to_string().parse(), Ok(reference), "{text} survives a round trip");
+            assert_eq!(
+                reference.to_string().parse(),
+                Ok(reference),
+                "{text} survives a round trip"
+            );
         }
     }
 

@@ -31,13 +31,14 @@ impl DiskReserve {
         let dir = self.dir.display();
         let mib = self.bytes >> 20;
         let text = format!(
-            "insufficient disk space for {dir}: less than the reserve of {mib} MiB is free (`limits.disk_reserve`)"
+            "insufficient disk space for {dir}: less than the reserve of {mib} MiB is free \
+             (`limits.disk_reserve`)"
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
-    /// Wraps a reader whose data is being written to disk. Reads fail once the disk's free space drops below
-    /// the amount that must be kept free.
+    /// Wraps a reader whose data is being written to disk. Reads fail once the disk's free space
+    /// drops below the amount that must be kept free.
     pub fn guard<R: Read>(&self, inner: R) -> impl Read {
         Guarded { inner, reserve: self, unchecked_bytes: CHECK_INTERVAL_BYTES }
     }

@@ -1,4 +1,5 @@
-//! The container image store's directory layout: verified blobs, unpacked layers and image references.
+//! The container image store's directory layout: verified blobs, unpacked layers and image
+//! references.
 //!
 //! ```text
 //! references.json      reference -> manifest digest
@@ -9,8 +10,8 @@
 //! references.lock      exclusive while references.json is replaced
 //! ```
 //!
-//! Nothing under `blobs/` or `layers/` is modified in place: entries are added by fsync and rename, and
-//! removed only by garbage collection. Any number of processes and threads can share a store.
+//! Nothing under `blobs/` or `layers/` is modified in place: entries are added by fsync and rename,
+//! and removed only by garbage collection. Any number of processes and threads can share a store.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -61,12 +62,14 @@ struct References {
 }
 
 impl ImageStore {
-    /// Opens the container image store, creating any missing directories and removing leftovers from a crash.
+    /// Opens the container image store, creating any missing directories and removing leftovers
+    /// from a crash.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, StoreError> {
         let root: PathBuf = root.into();
         let store = Self { reserve: DiskReserve { dir: root.clone(), bytes: 0 }, root };
         for dir in [store.blobs_dir(), store.layers_dir(), store.tmp_dir()] {
-            // Mode 0700, because layers contain setuid binaries that host users must not be able to run.
+            // Mode 0700, because layers contain setuid binaries that host users must not be able to
+            // run.
             let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
             created.map_err(|cause| io_error("create", &dir, cause))?;
         }
@@ -97,10 +100,14 @@ impl ImageStore {
         Ok(self.read_references()?.references)
     }
 
-    /// Untags a container image: removes the name `reference` from the image `manifest`, even if the tag has
-    /// since moved to another image. Returns whether a name was removed. The content remains until
-    /// [`collect_garbage`](Self::collect_garbage) runs.
-    pub fn remove(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
+    /// Untags a container image: removes the name `reference` from the image `manifest`, even if
+    /// the tag has since moved to another image. Returns whether a name was removed. The content
+    /// remains until [`collect_garbage`](Self::collect_garbage) runs.
+    pub fn remove(
+        &self,
+        reference: &ImageReference,
+        manifest: &Digest,
+    ) -> Result<bool, StoreError> {
         let pinned = reference.pinned(manifest);
         self.update_references(|references| {
             let before = references.len();
@@ -109,10 +116,11 @@ impl ImageStore {
         })
     }
 
-    /// Adds the name `reference` to a container image that already has a name in the image store. Returns
-    /// `false` if there is no such image.
+    /// Adds the name `reference` to a container image that already has a name in the image store.
+    /// Returns `false` if there is no such image.
     pub fn tag(&self, reference: &ImageReference, manifest: &Digest) -> Result<bool, StoreError> {
-        let _shared = self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
+        let _shared =
+            self.lock_shared().map_err(|cause| io_error("lock", &self.lock_path(), cause))?;
         let known = self.list()?.values().any(|digest| digest == manifest);
         if known {
             self.tag_images(&[(reference.clone(), manifest.clone())])?;
@@ -120,8 +128,8 @@ impl ImageStore {
         Ok(known)
     }
 
-    /// Tags container images that are already in the image store. If a tag pointed to another image, that
-    /// image keeps the name `NAME:TAG@DIGEST`.
+    /// Tags container images that are already in the image store. If a tag pointed to another
+    /// image, that image keeps the name `NAME:TAG@DIGEST`.
     pub(crate) fn tag_images(&self, named: &[(ImageReference, Digest)]) -> Result<(), StoreError> {
         self.update_references(|references| {
             for (reference, digest) in named {
@@ -139,7 +147,8 @@ impl ImageStore {
         change: impl FnOnce(&mut BTreeMap<ImageReference, Digest>) -> T,
     ) -> Result<T, StoreError> {
         let lock = self.root.join("references.lock");
-        let _lock = durable::lock_exclusive(&lock).map_err(|cause| io_error("lock", &lock, cause))?;
+        let _lock =
+            durable::lock_exclusive(&lock).map_err(|cause| io_error("lock", &lock, cause))?;
         let mut references = self.read_references()?;
         let result = change(&mut references.references);
         let path = self.references_path();
@@ -153,15 +162,15 @@ impl ImageStore {
     fn read_references(&self) -> Result<References, StoreError> {
         let path = self.references_path();
         match fs::read(&path) {
-            Ok(content) => {
-                serde_json::from_slice(&content).map_err(|cause| StoreError::References { path, cause })
-            }
+            Ok(content) => serde_json::from_slice(&content)
+                .map_err(|cause| StoreError::References { path, cause }),
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(References::default()),
             Err(cause) => Err(io_error("read", &path, cause)),
         }
     }
 
-    /// Empties the image store's `tmp/` directory. The caller must hold the image store's lock exclusively.
+    /// Empties the image store's `tmp/` directory. The caller must hold the image store's lock
+    /// exclusively.
     pub(crate) fn clear_tmp(&self) -> Result<(), StoreError> {
         let dir = self.tmp_dir();
         let entries = fs::read_dir(&dir).map_err(|cause| io_error("list", &dir, cause))?;
@@ -182,8 +191,8 @@ impl ImageStore {
         durable::lock_shared(&self.lock_path())
     }
 
-    /// Returns the path of a blob in the image store, whether or not it exists. The file must not be
-    /// modified.
+    /// Returns the path of a blob in the image store, whether or not it exists. The file must not
+    /// be modified.
     pub fn blob_path(&self, digest: &Digest) -> PathBuf {
         self.blobs_dir().join(digest.hex())
     }
@@ -197,8 +206,8 @@ impl ImageStore {
         Ok(LayerDisk::at(self.layer_path(diff_id)).image().metadata()?.blocks() * 512)
     }
 
-    /// Unmounts all layers, so that the store's directory can be removed. They are mounted again when
-    /// they are needed.
+    /// Unmounts all layers, so that the store's directory can be removed. They are mounted again
+    /// when they are needed.
     pub fn unmount_layers(&self) -> io::Result<()> {
         for entry in fs::read_dir(self.layers_dir())? {
             LayerDisk::at(entry?.path()).unmount().map_err(io::Error::other)?;
@@ -274,7 +283,8 @@ mod tests {
         let new = Digest::of(b"new");
         let name = reference("a:1");
         let list = || store.list().expect("list").into_keys().collect::<Vec<_>>();
-        let import = |digest: &Digest| store.tag_images(&[(name.clone(), digest.clone())]).expect("name");
+        let import =
+            |digest: &Digest| store.tag_images(&[(name.clone(), digest.clone())]).expect("name");
         import(&old);
         import(&new);
         assert_eq!(list(), [name.clone(), name.pinned(&old)]);
@@ -292,7 +302,9 @@ mod tests {
     #[test]
     fn directories_are_private() {
         let (dir, _) = store();
-        let mode = |path| fs::metadata(dir.path().join(path)).expect("metadata").permissions().mode() & 0o777;
+        let mode = |path| {
+            fs::metadata(dir.path().join(path)).expect("metadata").permissions().mode() & 0o777
+        };
         assert_eq!((mode("layers"), mode("blobs"), mode("tmp")), (0o700, 0o700, 0o700));
     }
 

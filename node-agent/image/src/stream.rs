@@ -6,8 +6,8 @@ use std::rc::Rc;
 
 use crate::digest::{Digest, Hasher};
 
-/// Maximum size of an entry's extended tar headers (long names, PAX records), which the tar reader buffers in
-/// memory.
+/// Maximum size of an entry's extended tar headers (long names, PAX records), which the tar reader
+/// buffers in memory.
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 
 /// A reader that hashes and counts the bytes read through it.
@@ -69,8 +69,8 @@ pub(crate) fn read_document(reader: impl Read, limit: u64) -> io::Result<Vec<u8>
     Ok(document)
 }
 
-/// A reader that records and limits the header bytes that the tar reader consumes between entries. Entry
-/// content passes through unchanged.
+/// A reader that records and limits the header bytes that the tar reader consumes between entries.
+/// Entry content passes through unchanged.
 pub(crate) struct HeaderRecorder<R> {
     inner: R,
     /// The tar header bytes read so far, or `None` while a tar entry's content is being read.
@@ -93,9 +93,9 @@ impl<R: Read> Read for HeaderRecorder<R> {
 /// A tar entry as passed to the visitor of [`each_entry`].
 pub(crate) type Entry<'a, R> = tar::Entry<'a, HeaderRecorder<R>>;
 
-/// Visits a tar's entries in order, each with the raw bytes of its headers. Then drains the reader, so that a
-/// hash covers the entire archive. `unreadable` builds the error for an archive that is corrupt, is truncated
-/// or has too many entries.
+/// Visits a tar's entries in order, each with the raw bytes of its headers. Then drains the reader,
+/// so that a hash covers the entire archive. `unreadable` builds the error for an archive that is
+/// corrupt, is truncated or has too many entries.
 pub(crate) fn each_entry<R: Read, E>(
     reader: R,
     max_entries: u64,
@@ -103,7 +103,8 @@ pub(crate) fn each_entry<R: Read, E>(
     mut visit: impl FnMut(&mut Entry<'_, R>, &[u8]) -> Result<(), E>,
 ) -> Result<(), E> {
     let headers = Rc::new(RefCell::new(Some(Vec::new())));
-    let mut archive = tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&headers) });
+    let mut archive =
+        tar::Archive::new(HeaderRecorder { inner: reader, headers: Rc::clone(&headers) });
     for (entry, number) in archive.entries().map_err(unreadable)?.zip(1_u64..) {
         let mut entry = entry.map_err(unreadable)?;
         if number > max_entries {

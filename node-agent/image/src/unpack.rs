@@ -4,10 +4,10 @@
 //! blob (gzip, zstd, plain) -> tmp/layer-*/files/ -> diff id checked -> sealed -> rename to layers/<hex>/
 //! ```
 //!
-//! A layer directory only exists once it is complete. It has unmapped UIDs and GIDs, because a container's ID
-//! range is applied at mount time. Whiteouts use overlayfs's native format with `trusted.` xattrs, so only
-//! the host's root can mount it. All images with the same diff ID share the layer; anything that depends on
-//! an image's other layers is in [`stack`].
+//! A layer directory only exists once it is complete. It has unmapped UIDs and GIDs, because a
+//! container's ID range is applied at mount time. Whiteouts use overlayfs's native format with
+//! `trusted.` xattrs, so only the host's root can mount it. All images with the same diff ID share
+//! the layer; anything that depends on an image's other layers is in [`stack`].
 
 mod copy;
 mod disk;
@@ -22,6 +22,9 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::PathBuf;
 
+pub use self::disk::rebuild_layer;
+pub use self::entry::EntryError;
+pub use self::stack::stack_in_directories;
 use crate::compression::decompress;
 use crate::digest::Digest;
 use crate::durable;
@@ -29,17 +32,13 @@ use crate::image::{Image, Layer};
 use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
 
-pub use self::disk::rebuild_layer;
-pub use self::entry::EntryError;
-pub use self::stack::stack_in_directories;
-
 const READ_BUFFER: usize = 256 << 10;
 
 /// Limits on a container image's unpacked size, as protection against decompression bombs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnpackLimits {
-    /// Maximum total size of a container image's uncompressed layers. Also limits the total file size within
-    /// one layer, which sparse files can make larger than the archive.
+    /// Maximum total size of a container image's uncompressed layers. Also limits the total file
+    /// size within one layer, which sparse files can make larger than the archive.
     pub max_bytes: u64,
     /// Maximum number of tar entries in one image layer.
     pub max_entries: u64,
@@ -61,8 +60,8 @@ pub enum UnpackError {
         #[source]
         cause: io::Error,
     },
-    /// Failed to create the extra top layer that sets the owner and mode of parent directories that have no
-    /// tar entry of their own in the image's layers.
+    /// Failed to create the extra top layer that sets the owner and mode of parent directories that
+    /// have no tar entry of their own in the image's layers.
     #[error("failed to create the parent directories that the layers of image {image} omit")]
     Implied {
         image: Digest,
@@ -86,8 +85,8 @@ pub enum UnpackError {
 /// An error unpacking a container image layer.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// Setting up the temporary directory for unpacking an image layer failed, for example for lack of space
-    /// or permission.
+    /// Setting up the temporary directory for unpacking an image layer failed, for example for lack
+    /// of space or permission.
     #[error("failed to prepare a file system for unpacking the image layer")]
     Prepare(#[source] io::Error),
     /// The image layer's blob is unreadable, truncated, corrupt or larger than the size limit.
@@ -103,7 +102,8 @@ pub enum LayerError {
     },
     /// The uncompressed layer's digest doesn't match the diff ID in the image config.
     #[error(
-        "diff ID mismatch: the uncompressed layer has digest {actual}, but the image config lists {expected}"
+        "diff ID mismatch: the uncompressed layer has digest {actual}, but the image config lists \
+         {expected}"
     )]
     DiffId { expected: Digest, actual: Digest },
     /// The unpacked layer's directory could not be moved into the container image store.
@@ -114,9 +114,13 @@ pub enum LayerError {
 }
 
 impl ImageStore {
-    /// Unpacks any missing layers and returns the directories of all layers, base layer first. overlayfs
-    /// expects the opposite order.
-    pub fn unpack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
+    /// Unpacks any missing layers and returns the directories of all layers, base layer first.
+    /// overlayfs expects the opposite order.
+    pub fn unpack(
+        &self,
+        image: &Image,
+        limits: &UnpackLimits,
+    ) -> Result<Vec<PathBuf>, UnpackError> {
         let lock_error = |cause| UnpackError::Lock { image: image.manifest.clone(), cause };
         let _shared = self.lock_shared().map_err(lock_error)?;
         let mut bytes = 0;
@@ -128,31 +132,38 @@ impl ImageStore {
                 cause,
             };
             bytes += self.ensure_layer(layer, limits).map_err(failed)?;
-            roots.push(self.mount_layer(&layer.diff_id).map_err(LayerError::Mount).map_err(failed)?);
+            roots
+                .push(self.mount_layer(&layer.diff_id).map_err(LayerError::Mount).map_err(failed)?);
             if bytes > limits.max_bytes {
-                return Err(UnpackError::TooLarge { image: image.manifest.clone(), limit: limits.max_bytes });
+                return Err(UnpackError::TooLarge {
+                    image: image.manifest.clone(),
+                    limit: limits.max_bytes,
+                });
             }
         }
         Ok(roots)
     }
 
-    /// Unpacks an image layer if necessary, makes sure that its blob matches its OCI diff ID (digest of the
-    /// uncompressed tar), and returns its uncompressed size.
+    /// Unpacks an image layer if necessary, makes sure that its blob matches its OCI diff ID
+    /// (digest of the uncompressed tar), and returns its uncompressed size.
     fn ensure_layer(&self, layer: &Layer, limits: &UnpackLimits) -> Result<u64, LayerError> {
         let open = || File::open(self.blob_path(&layer.blob.digest));
-        let bytes = match (self.ensure_layer_from(layer, limits, open)?, self.verified_bytes(layer)) {
+        let bytes = match (self.ensure_layer_from(layer, limits, open)?, self.verified_bytes(layer))
+        {
             (_, Some(bytes)) => return Ok(bytes),
             (Some(bytes), None) => bytes,
-            (None, None) => read_layer(layer, open().map_err(LayerError::Archive)?, limits, |tar| {
-                io::copy(tar, &mut io::sink()).map(drop).map_err(LayerError::Archive)
-            })?,
+            (None, None) => {
+                read_layer(layer, open().map_err(LayerError::Archive)?, limits, |tar| {
+                    io::copy(tar, &mut io::sink()).map(drop).map_err(LayerError::Archive)
+                })?
+            }
         };
         self.mark_verified(layer, bytes);
         Ok(bytes)
     }
 
-    /// Unpacks an image layer from the blob that `open` returns. Returns the uncompressed size, or `None` if
-    /// the layer was already unpacked.
+    /// Unpacks an image layer from the blob that `open` returns. Returns the uncompressed size, or
+    /// `None` if the layer was already unpacked.
     pub(crate) fn ensure_layer_from<R: Read>(
         &self,
         layer: &Layer,
@@ -163,7 +174,8 @@ impl ImageStore {
         if path.is_dir() {
             return Ok(None);
         }
-        // Many tasks with the same image may start at once. One unpacks the layer, and the others wait here.
+        // Many tasks with the same image may start at once. One unpacks the layer, and the others
+        // wait here.
         let lock = self.tmp_dir().join(format!("{}.lock", layer.diff_id.hex()));
         let _exclusive = durable::lock_exclusive(&lock).map_err(LayerError::Prepare)?;
         if path.is_dir() {
@@ -172,7 +184,12 @@ impl ImageStore {
         self.unpack_layer(layer, open().map_err(LayerError::Archive)?, limits).map(Some)
     }
 
-    fn unpack_layer(&self, layer: &Layer, blob: impl Read, limits: &UnpackLimits) -> Result<u64, LayerError> {
+    fn unpack_layer(
+        &self,
+        layer: &Layer,
+        blob: impl Read,
+        limits: &UnpackLimits,
+    ) -> Result<u64, LayerError> {
         let new = self.new_layer(&layer.diff_id, limits).map_err(LayerError::Prepare)?;
         let bytes = read_layer(layer, blob, limits, |tar| {
             layer::unpack(self.reserve.guard(tar), &new.root(), limits)
@@ -182,18 +199,19 @@ impl ImageStore {
     }
 }
 
-/// Passes an image layer's decompressed tar to `read`, then verifies the tar's digest (OCI diff ID). Returns
-/// the size of the tar.
+/// Passes an image layer's decompressed tar to `read`, then verifies the tar's digest (OCI diff
+/// ID). Returns the size of the tar.
 fn read_layer(
     layer: &Layer,
     blob: impl Read,
     limits: &UnpackLimits,
     read: impl FnOnce(&mut dyn Read) -> Result<(), LayerError>,
 ) -> Result<u64, LayerError> {
-    let (_, plain) = decompress(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
+    let (_, plain) =
+        decompress(BufReader::with_capacity(READ_BUFFER, blob)).map_err(LayerError::Archive)?;
     let mut hashing = HashingReader::new(LimitedReader::new(plain, limits.max_bytes));
-    // Buffer, because decompression and hashing are faster in large chunks than in the tar reader's small
-    // reads.
+    // Buffer, because decompression and hashing are faster in large chunks than in the tar reader's
+    // small reads.
     read(&mut BufReader::with_capacity(READ_BUFFER, &mut hashing))?;
     let (actual, bytes) = hashing.finish();
     if actual != layer.diff_id {

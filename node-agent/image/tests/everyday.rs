@@ -1,5 +1,5 @@
-//! Compatibility tests for archives with tool-specific quirks that other container engines accept. Requires
-//! root.
+//! Compatibility tests for archives with tool-specific quirks that other container engines accept.
+//! Requires root.
 
 mod fixture;
 
@@ -20,9 +20,12 @@ fn stack(test: &TestStore, name: &str, layers: Vec<Vec<u8>>) -> Vec<PathBuf> {
 /// Mounts the layers with overlayfs, runs `script` in the mount, and returns its output.
 fn in_overlay(layers: &[PathBuf], script: &str) -> String {
     let lower: Vec<_> = layers.iter().rev().map(|layer| layer.to_string_lossy()).collect();
-    let script =
-        format!("busybox mount -t overlay none -o lowerdir={} /mnt && cd /mnt && {script}", lower.join(":"));
-    let output = Command::new("unshare").args(["--mount", "sh", "-c", &script]).output().expect("unshare");
+    let script = format!(
+        "busybox mount -t overlay none -o lowerdir={} /mnt && cd /mnt && {script}",
+        lower.join(":")
+    );
+    let output =
+        Command::new("unshare").args(["--mount", "sh", "-c", &script]).output().expect("unshare");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
@@ -32,7 +35,8 @@ fn detects_root_file_system_archives() {
     let many = (0..100_001).fold(Tar::new(), |tar, n| tar.dir(&format!("data/{n}")));
     let web_app = Tar::new().file("manifest.json", b"{}").file("usr/bin/server", b"");
     for archive in [many, web_app] {
-        let result = TestStore::new().store.import(&archive.finish()[..], &ImportOptions::default());
+        let result =
+            TestStore::new().store.import(&archive.finish()[..], &ImportOptions::default());
         assert!(matches!(result, Err(ImportError::NotAnImage)), "{result:?}");
     }
 }
@@ -46,10 +50,12 @@ fn all_sparse_formats_keep_names_and_holes() {
     }
     file.set_len(16 << 20).expect("grow");
     let content = fs::read(dir.path().join("data.img")).expect("read");
-    for format in ["gnu", "pax --sparse-version=0.0", "pax --sparse-version=0.1", "pax --sparse-version=1.0"]
+    for format in
+        ["gnu", "pax --sparse-version=0.0", "pax --sparse-version=0.1", "pax --sparse-version=1.0"]
     {
         let arguments = format!("--sparse --format {format} -cf - data.img");
-        let layer = Command::new("tar").args(arguments.split(' ')).current_dir(&dir).output().expect("tar");
+        let layer =
+            Command::new("tar").args(arguments.split(' ')).current_dir(&dir).output().expect("tar");
         let test = TestStore::new();
         let unpacked = stack(&test, "a:1", vec![layer.stdout])[0].join("data.img");
         assert!(fs::read(&unpacked).expect(format) == content, "{format}");
@@ -60,7 +66,9 @@ fn all_sparse_formats_keep_names_and_holes() {
 #[test]
 fn rejects_invalid_sparse_map() {
     for map in ["0,2,1,2", "99,4", "0", "0,9", "18446744073709551615,2"] {
-        let layer = Tar::new().pax(&[("GNU.sparse.size", "100"), ("GNU.sparse.map", map)]).file("f", b"data");
+        let layer = Tar::new()
+            .pax(&[("GNU.sparse.size", "100"), ("GNU.sparse.map", map)])
+            .file("f", b"data");
         let test = TestStore::new();
         let image = test.import(&TestImage::plain("a:1", vec![layer.finish()]).oci_archive());
         assert!(test.store.unpack(&image, &UnpackLimits::default()).is_err(), "{map}");
@@ -72,10 +80,12 @@ fn implied_directories_inherit_lower_layer_metadata() {
     let mut home = header(EntryType::Directory, 0o700);
     home.set_uid(1000);
     let dir = |tar: Tar, path, mode| tar.entry(path, EntryType::Directory, mode, b"");
-    let base =
-        |mode| dir(dir(Tar::new(), "tmp", mode), "late", 0o700).raw("home/app", home.clone(), b"").finish();
+    let base = |mode| {
+        dir(dir(Tar::new(), "tmp", mode), "late", 0o700).raw("home/app", home.clone(), b"").finish()
+    };
     let files = ["tmp/seed", "home/app/new/file", "late/file", "gone/file"];
-    let files = dir(files.iter().fold(Tar::new(), |tar, path| tar.file(path, b"")), "late", 0o750).finish();
+    let files =
+        dir(files.iter().fold(Tar::new(), |tar, path| tar.file(path, b"")), "late", 0o750).finish();
     let empty = Tar::new().finish();
     let removal = Tar::new().file(".wh.gone", b"").finish();
     let test = TestStore::new();
@@ -88,7 +98,9 @@ fn implied_directories_inherit_lower_layer_metadata() {
         test.store.collect_garbage().expect("collect");
         assert_eq!(
             in_overlay(&layers, "stat -c '%n %a %u' * home/app home/app/new"),
-            format!("home 755 0\nlate 750 0\ntmp {mode:o} 0\nhome/app 700 1000\nhome/app/new 755 0\n")
+            format!(
+                "home 755 0\nlate 750 0\ntmp {mode:o} 0\nhome/app 700 1000\nhome/app/new 755 0\n"
+            )
         );
     }
 }
@@ -123,8 +135,12 @@ fn accepts_unusual_headers() {
 fn lookup_matches_overlayfs_and_stays_in_image() {
     let base = Tar::new().file("usr/bin/sh", b"old").file("gone", b"x").file("opaque/hidden", b"x");
     let base = base.symlink("bin", "usr/bin").symlink("var/run", "../run").symlink("loop", "loop");
-    let top = Tar::new().file("usr/bin/sh", b"new").file(".wh.gone", b"").file("opaque/.wh..wh..opq", b"");
-    let top = top.symlink("out", "/etc").symlink("up", "../../../../../../etc").device("zero", 1, 5);
+    let top = Tar::new()
+        .file("usr/bin/sh", b"new")
+        .file(".wh.gone", b"")
+        .file("opaque/.wh..wh..opq", b"");
+    let top =
+        top.symlink("out", "/etc").symlink("up", "../../../../../../etc").device("zero", 1, 5);
     let test = TestStore::new();
     let layers = stack(&test, "a:1", vec![base.finish(), top.finish()]);
     let files = ImageFiles::new(&layers);
@@ -133,5 +149,8 @@ fn lookup_matches_overlayfs_and_stays_in_image() {
         assert!(files.open(Path::new(path)).is_none(), "{path}");
     }
     assert_eq!(files.resolve(Path::new("/var/run/app"), &[]), Path::new("/run/app"));
-    assert_eq!(files.resolve(Path::new("/var/run/app"), &["/var".into()]), Path::new("/var/run/app"));
+    assert_eq!(
+        files.resolve(Path::new("/var/run/app"), &["/var".into()]),
+        Path::new("/var/run/app")
+    );
 }

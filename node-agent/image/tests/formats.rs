@@ -58,7 +58,8 @@ fn import_skips_unreferenced_blobs() {
 fn imports_symlinked_layers_of_old_docker_archive() {
     let layer = Tar::new().file("a", b"1").finish();
     let test = TestStore::new();
-    let image = test.import(&TestImage::plain("app:1", vec![layer.clone(), layer]).old_docker_archive());
+    let image =
+        test.import(&TestImage::plain("app:1", vec![layer.clone(), layer]).old_docker_archive());
     assert_eq!(image.layers.len(), 2);
     assert_eq!(image.layers[0], image.layers[1]);
 }
@@ -74,8 +75,9 @@ fn imports_root_file_system() {
         ..ImageConfig::default()
     };
     let tar = gzip(&Tar::new().file("bin/sh", b"sh").finish());
-    let import =
-        |name| test.store.import_rootfs(&tar[..], reference(name), &config, &ImportOptions::default());
+    let import = |name| {
+        test.store.import_rootfs(&tar[..], reference(name), &config, &ImportOptions::default())
+    };
     let first = import("base").expect("import");
     assert_eq!(first.image.config, config);
     assert_eq!(fs::read(test.unpack(&first.image).join("bin/sh")).expect("file"), b"sh");
@@ -122,7 +124,8 @@ fn selects_requested_platform() {
 #[test]
 fn requested_name_overrides_archive_name() {
     let test = TestStore::new();
-    let named = |text: &str| ImportOptions { reference: Some(reference(text)), ..ImportOptions::default() };
+    let named =
+        |text: &str| ImportOptions { reference: Some(reference(text)), ..ImportOptions::default() };
     let archive = small_image().oci_archive();
     let imported = test.store.import(&archive[..], &named("other:2")).expect("import");
     assert_eq!(imported[0].reference, reference("other:2"));
@@ -133,7 +136,10 @@ fn requested_name_overrides_archive_name() {
 
     let nameless = TestImage::plain("latest", small_image().layers).oci_archive();
     let result = test.store.import(&nameless[..], &ImportOptions::default());
-    assert!(matches!(result, Err(ImportError::Nameless)), "a bare tag is not an image name: {result:?}");
+    assert!(
+        matches!(result, Err(ImportError::Nameless)),
+        "a bare tag is not an image name: {result:?}"
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Tests with corrupt or malicious archives: nothing escapes the layer, failed imports leave nothing behind,
-//! and limits are enforced.
+//! Tests with corrupt or malicious archives: nothing escapes the layer, failed imports leave
+//! nothing behind, and limits are enforced.
 
 mod fixture;
 
@@ -65,7 +65,8 @@ fn symlinks_cannot_escape_layer() {
         .symlink("climbing", &format!("../../../../../../../..{target}"))
         .file("absolute/written", b"1")
         .file("climbing/also", b"2");
-    let root = test.unpack(&test.import(&TestImage::plain("a:1", vec![layer.finish()]).oci_archive()));
+    let root =
+        test.unpack(&test.import(&TestImage::plain("a:1", vec![layer.finish()]).oci_archive()));
     assert_eq!(
         fs::read_dir(outside.path()).expect("list").count(),
         1,
@@ -74,7 +75,8 @@ fn symlinks_cannot_escape_layer() {
     assert_eq!(fs::read(root.join(&target[1..]).join("written")).expect("file"), b"1");
     assert_eq!(fs::read(root.join(&target[1..]).join("also")).expect("file"), b"2");
 
-    // The symlink's target doesn't exist within this layer, so the hard link has nothing to point to.
+    // The symlink's target doesn't exist within this layer, so the hard link has nothing to point
+    // to.
     let link = Tar::new().symlink("absolute", target).hard_link("stolen", "absolute/secret");
     assert!(matches!(refused(link), EntryError::Io { .. }));
 }
@@ -87,7 +89,11 @@ fn symlinks_cannot_nest_beyond_path_max() {
     for link in 0..4 {
         let below = format!("{link}/{part}");
         let next = (link + 1).to_string();
-        layer = layer.pax(&[("path", &below)]).dir("x/").pax(&[("linkpath", &below)]).symlink(&next, "x");
+        layer = layer
+            .pax(&[("path", &below)])
+            .dir("x/")
+            .pax(&[("linkpath", &below)])
+            .symlink(&next, "x");
     }
     let EntryError::Io { cause, .. } = refused(layer) else { panic!("expected an I/O error") };
     assert_eq!(cause.raw_os_error(), Some(36), "ENAMETOOLONG");
@@ -108,14 +114,20 @@ fn file_replaces_symlink_without_following_it() {
 fn drops_overlayfs_xattrs() {
     let test = TestStore::new();
     let layer = Tar::new()
-        .pax(&[("SCHILY.xattr.trusted.overlay.redirect", "/etc"), ("SCHILY.xattr.user.note", "kept")])
+        .pax(&[
+            ("SCHILY.xattr.trusted.overlay.redirect", "/etc"),
+            ("SCHILY.xattr.user.note", "kept"),
+        ])
         .dir("d/")
         .finish();
     let root = test.unpack(&test.import(&TestImage::plain("a:1", vec![layer]).oci_archive()));
     let mut value = [0_u8; 16];
-    let note = rustix::fs::getxattr(root.join("d"), "user.note", &mut value[..]).expect("attribute");
+    let note =
+        rustix::fs::getxattr(root.join("d"), "user.note", &mut value[..]).expect("attribute");
     assert_eq!(&value[..note], b"kept");
-    assert!(rustix::fs::getxattr(root.join("d"), "trusted.overlay.redirect", &mut value[..]).is_err());
+    assert!(
+        rustix::fs::getxattr(root.join("d"), "trusted.overlay.redirect", &mut value[..]).is_err()
+    );
 }
 
 #[test]
@@ -126,7 +138,10 @@ fn rejects_unknown_entry_types_and_invalid_fields() {
     ));
     let mut nobody = header(EntryType::Regular, 0o644);
     nobody.set_uid(u64::from(u32::MAX));
-    assert!(matches!(refused(Tar::new().raw("a", nobody, b"")), EntryError::Field { field: "uid" }));
+    assert!(matches!(
+        refused(Tar::new().raw("a", nobody, b"")),
+        EntryError::Field { field: "uid" }
+    ));
     assert!(matches!(refused(Tar::new().symlink("a", "")), EntryError::Field { field: "link" }));
 }
 
@@ -158,7 +173,8 @@ fn archive_bomb_stops_at_limit() {
 
 #[test]
 fn enforces_layer_limit() {
-    let layers = (0..501).map(|number| Tar::new().file(&number.to_string(), b"").finish()).collect();
+    let layers =
+        (0..501).map(|number| Tar::new().file(&number.to_string(), b"").finish()).collect();
     let archive = TestImage::plain("deep:1", layers).oci_archive();
 
     let result = TestStore::new().store.import(&archive[..], &ImportOptions::default());
@@ -195,7 +211,10 @@ fn unpack_rejects_wrong_diff_id() {
     let mut parts = small_image();
     parts.config["rootfs"]["diff_ids"][0] = parts.config["rootfs"]["diff_ids"][1].clone();
     let image = test.import(&parts.oci_archive());
-    assert!(matches!(unpack_error(&test, &image, &UnpackLimits::default()), LayerError::DiffId { .. }));
+    assert!(matches!(
+        unpack_error(&test, &image, &UnpackLimits::default()),
+        LayerError::DiffId { .. }
+    ));
 }
 
 #[test]
@@ -211,9 +230,11 @@ fn rejects_layer_count_mismatch() {
 #[test]
 fn truncated_archive_leaves_nothing() {
     let compressed = TestImage::stored("app:1", small_image().layers, |layer| gzip(&layer));
-    for archive in
-        [small_image().oci_archive(), small_image().old_docker_archive(), gzip(&compressed.oci_archive())]
-    {
+    for archive in [
+        small_image().oci_archive(),
+        small_image().old_docker_archive(),
+        gzip(&compressed.oci_archive()),
+    ] {
         // The two zero blocks that end a tar carry no data.
         let whole = if archive.starts_with(&[0x1f]) { archive.len() } else { archive.len() - 1024 };
         let test = TestStore::new();
@@ -245,7 +266,8 @@ fn truncated_layer_leaves_nothing() {
 
 #[test]
 fn manifest_paths_cannot_escape_archive() {
-    let contents = r#"[{"Config":"../../../../../../etc/hostname","RepoTags":["a:1"],"Layers":[]}]"#;
+    let contents =
+        r#"[{"Config":"../../../../../../etc/hostname","RepoTags":["a:1"],"Layers":[]}]"#;
     let archive = Tar::new().file("manifest.json", contents.as_bytes()).finish();
     let result = TestStore::new().store.import(&archive[..], &ImportOptions::default());
     assert!(matches!(result, Err(ImportError::Missing { .. })), "{result:?}");
@@ -255,8 +277,8 @@ fn manifest_paths_cannot_escape_archive() {
 fn forged_diff_id_cannot_access_other_layer() {
     let test = TestStore::new();
     let private = Tar::new().file("key", b"private").finish();
-    let unpacked =
-        test.unpack(&test.import(&TestImage::plain("owner:1", vec![private.clone()]).oci_archive()));
+    let unpacked = test
+        .unpack(&test.import(&TestImage::plain("owner:1", vec![private.clone()]).oci_archive()));
     let mut thief = TestImage::plain("thief:1", vec![Tar::new().finish()]);
     thief.config["rootfs"]["diff_ids"] = serde_json::json!([Digest::of(&private)]);
     let refused = test.store.unpack(&test.import(&thief.oci_archive()), &UnpackLimits::default());
@@ -272,10 +294,14 @@ fn forged_diff_id_cannot_access_other_layer() {
 fn size_limit_applies_to_all_layers_combined() {
     let test = TestStore::new();
     let layers = ["a", "b"].map(|name| Tar::new().file(name, &vec![0; 600 << 10]).finish());
-    let image = test.import(&TestImage::stored("two:1", layers.into(), |layer| gzip(&layer)).oci_archive());
+    let image =
+        test.import(&TestImage::stored("two:1", layers.into(), |layer| gzip(&layer)).oci_archive());
     let limits = UnpackLimits { max_bytes: 1 << 20, ..UnpackLimits::default() };
     for attempt in ["first attempt", "second attempt, with layers already unpacked"] {
-        assert!(matches!(test.store.unpack(&image, &limits), Err(UnpackError::TooLarge { .. })), "{attempt}");
+        assert!(
+            matches!(test.store.unpack(&image, &limits), Err(UnpackError::TooLarge { .. })),
+            "{attempt}"
+        );
     }
 }
 
@@ -285,7 +311,8 @@ fn writes_respect_disk_reserve() {
     let archive = small_image().oci_archive();
     let image = test.import(&archive);
     let full = test.store.clone().with_reserve(u64::MAX);
-    let arrived = full.start_ingest().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
+    let arrived =
+        full.start_ingest().expect("begin").add_blob(&image.layers[0].blob, std::iter::once(b"x"));
     for result in [
         format!("{:?}", full.import(&archive[..], &ImportOptions::default())),
         format!("{:?}", full.unpack(&image, &UnpackLimits::default())),

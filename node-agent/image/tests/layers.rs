@@ -1,5 +1,5 @@
-//! Tests the on-disk form of unpacked layers and that overlayfs interprets it correctly. Requires root and a
-//! real file system.
+//! Tests the on-disk form of unpacked layers and that overlayfs interprets it correctly. Requires
+//! root and a real file system.
 
 mod fixture;
 
@@ -38,7 +38,8 @@ fn is_whiteout(path: &Path) -> bool {
 
 fn is_opaque(path: &Path) -> bool {
     let mut value = [0_u8; 4];
-    getxattr(path, "trusted.overlay.opaque", &mut value[..]).is_ok_and(|length| &value[..length] == b"y")
+    getxattr(path, "trusted.overlay.opaque", &mut value[..])
+        .is_ok_and(|length| &value[..length] == b"y")
 }
 
 #[test]
@@ -126,7 +127,9 @@ fn converts_whiteouts_to_overlayfs_form() {
     }
     assert_eq!(fs::read(root.join("file")).expect("file"), b"new");
     let marks = fs::read_dir(&root).expect("list").flatten();
-    assert!(marks.into_iter().all(|entry| !entry.file_name().to_string_lossy().starts_with(".wh.")));
+    assert!(
+        marks.into_iter().all(|entry| !entry.file_name().to_string_lossy().starts_with(".wh."))
+    );
 }
 
 /// Mounts the unpacked layers with the kernel's overlayfs and checks the merged view.
@@ -150,7 +153,8 @@ fn overlayfs_mount_honors_whiteouts() {
     let image = test.import(&TestImage::plain("a:1", vec![base, upper]).oci_archive());
     let layers = test.store.unpack(&image, &dray_image::UnpackLimits::default()).expect("unpack");
     // Use a private mount namespace, so that the mount disappears when the process exits.
-    let script = r#"mount -t overlay none -o "lowerdir=$1:$2" /mnt && cd /mnt && find . -type f | sort"#;
+    let script =
+        r#"mount -t overlay none -o "lowerdir=$1:$2" /mnt && cd /mnt && find . -type f | sort"#;
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", script, "sh"])
         .args([&layers[1], &layers[0]])

@@ -12,7 +12,8 @@ use fixture::{Tar, TestImage, TestStore, gzip, small_image};
 #[test]
 fn concurrent_imports_of_same_image() {
     let test = TestStore::new();
-    let layer = (0..200).fold(Tar::new(), |tar, n| tar.file(&format!("file{n}"), &[7; 3000])).finish();
+    let layer =
+        (0..200).fold(Tar::new(), |tar, n| tar.file(&format!("file{n}"), &[7; 3000])).finish();
     let archive = TestImage::stored("app:1", vec![layer], |layer| gzip(&layer)).oci_archive();
     let start = Barrier::new(8);
     std::thread::scope(|scope| {
@@ -21,8 +22,10 @@ fn concurrent_imports_of_same_image() {
                 // Each thread opens its own handle, as separate processes would.
                 let store = ImageStore::open(test.dir.path()).expect("open");
                 start.wait();
-                let imported = store.import(&archive[..], &ImportOptions::default()).expect("import");
-                let layers = store.unpack(&imported[0].image, &UnpackLimits::default()).expect("unpack");
+                let imported =
+                    store.import(&archive[..], &ImportOptions::default()).expect("import");
+                let layers =
+                    store.unpack(&imported[0].image, &UnpackLimits::default()).expect("unpack");
                 assert_eq!(fs::read_dir(&layers[0]).expect("list").count(), 200);
             });
         }
@@ -43,7 +46,9 @@ fn gc_removes_only_unreferenced_content() {
     test.store.unpack(&go, &UnpackLimits::default()).expect("unpack");
     assert_eq!(test.store.collect_garbage().expect("collect").blobs.len(), 0);
 
-    assert!(test.store.remove(&"other:1".parse().expect("reference"), &go.manifest).expect("remove"));
+    assert!(
+        test.store.remove(&"other:1".parse().expect("reference"), &go.manifest).expect("remove")
+    );
     let collected = test.store.collect_garbage().expect("collect");
     assert_eq!(collected.blobs.len(), 3, "manifest, config and the unshared layer");
     assert!(collected.blob_bytes > 1024);
@@ -84,7 +89,8 @@ impl std::io::Read for GcOnRead<'_> {
 fn unreadable_image_aborts_gc() {
     let test = TestStore::new();
     let image = test.import(&small_image().oci_archive());
-    fs::write(test.dir.path().join("blobs/sha256").join(image.config_blob.digest.hex()), "{").expect("write");
+    fs::write(test.dir.path().join("blobs/sha256").join(image.config_blob.digest.hex()), "{")
+        .expect("write");
     let result = test.store.collect_garbage();
     assert!(matches!(result, Err(GcError::Image { .. })), "{result:?}");
 }

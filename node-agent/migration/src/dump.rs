@@ -19,6 +19,7 @@ use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use container::ContainerDump;
 use dray_criu::{Criu, CriuSessionError, HookRefusal};
 use dray_fixups::loopback::LoopbackBlock;
 use dray_fixups::sockets::SocketError;
@@ -30,7 +31,6 @@ use dray_process::vmas;
 use thiserror::Error;
 
 use crate::escaped;
-use container::ContainerDump;
 
 /// A running task, with one CRIU per container waiting to dump it.
 #[derive(Debug)]
@@ -60,8 +60,8 @@ pub struct HeldDump {
 /// What to do with a container once its dump is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PostDumpAction {
-    /// Kill the container because it now runs elsewhere. No thread executes another instruction, and network
-    /// peers notice nothing.
+    /// Kill the container because it now runs elsewhere. No thread executes another instruction,
+    /// and network peers notice nothing.
     Kill,
     /// Leave the container intact and frozen.
     Keep,
@@ -76,15 +76,17 @@ pub struct DumpPhases {
     pub dump: Duration,
     /// The part of `dump` that CRIU spent waiting for the verification snapshot.
     pub snapshot: Duration,
-    /// Whether the memory that the caller transfers itself is missing from the images, as it should be.
+    /// Whether the memory that the caller transfers itself is missing from the images, as it should
+    /// be.
     pub memory_excluded: bool,
 }
 
-/// An error dumping a container. If the dump had already frozen the container, it stays frozen; it is
-/// otherwise unchanged.
+/// An error dumping a container. If the dump had already frozen the container, it stays frozen; it
+/// is otherwise unchanged.
 #[derive(Debug, Error)]
 pub enum DumpError {
-    /// The directory for CRIU's images or log, or another path that the dump needs, is inaccessible.
+    /// The directory for CRIU's images or log, or another path that the dump needs, is
+    /// inaccessible.
     #[error(transparent)]
     Os(#[from] OsError),
     /// The container is in a state that must not be dumped, or can't be inspected.
@@ -103,9 +105,11 @@ pub enum DumpError {
     /// CRIU was killed, and the container could not be frozen again. The container may be running.
     #[error("failed to refreeze the container after CRIU was killed")]
     Freeze(#[source] FreezerError),
-    /// CRIU was killed and left the container's TCP connections in repair mode. Thawing the container would
-    /// reset them.
-    #[error("failed to take the container's TCP connections out of repair mode after CRIU was killed")]
+    /// CRIU was killed and left the container's TCP connections in repair mode. Thawing the
+    /// container would reset them.
+    #[error(
+        "failed to take the container's TCP connections out of repair mode after CRIU was killed"
+    )]
     TcpRepair(#[source] SocketError),
 }
 
@@ -129,7 +133,8 @@ impl PreparedDump {
         Ok(Self { containers })
     }
 
-    /// Freezes all containers. Each has its own freezer, because CRIU thaws the cgroup that it dumps.
+    /// Freezes all containers. Each has its own freezer, because CRIU thaws the cgroup that it
+    /// dumps.
     ///
     /// # Errors
     /// Fails if a container doesn't freeze in time. Any of them may be left frozen.
@@ -149,10 +154,12 @@ impl PreparedDump {
         &mut self,
         step: impl Fn(&mut ContainerDump) -> Result<T, DumpError> + Sync,
     ) -> Result<Vec<T>, DumpError> {
-        let step = |container: &mut ContainerDump| step(container).inspect_err(|_| container.abandon());
+        let step =
+            |container: &mut ContainerDump| step(container).inspect_err(|_| container.abandon());
         let (main, sidecars) = self.containers.split_at_mut(1);
         thread::scope(|scope| {
-            let threads: Vec<_> = sidecars.iter_mut().map(|sidecar| scope.spawn(|| step(sidecar))).collect();
+            let threads: Vec<_> =
+                sidecars.iter_mut().map(|sidecar| scope.spawn(|| step(sidecar))).collect();
 
             let mut results = vec![step(&mut main[0])];
             for thread in threads {

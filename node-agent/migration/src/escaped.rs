@@ -1,10 +1,10 @@
-//! Detects threads that could escape CRIU's control and run their own code during a dump, while their seccomp
-//! filters are suspended.
+//! Detects threads that could escape CRIU's control and run their own code during a dump, while
+//! their seccomp filters are suspended.
 //!
-//! - A thread in **32-bit mode** truncates the address of CRIU's parasite code and may have its own code at
-//!   the truncated address.
-//! - CRIU resumes a thread with a **pending stop signal** until the signal stops it, but the kernel may
-//!   discard the signal instead.
+//! - A thread in **32-bit mode** truncates the address of CRIU's parasite code and may have its own
+//!   code at the truncated address.
+//! - CRIU resumes a thread with a **pending stop signal** until the signal stops it, but the kernel
+//!   may discard the signal instead.
 //!
 //! `/proc` does not expose the mode of a frozen thread, so a BPF task iterator reads it.
 
@@ -21,8 +21,8 @@ use dray_process::vmas::btf::BtfTypes;
 const USER_CS_64: u64 = 0x33;
 const STOP_SIGNALS: u64 = 1 << (libc::SIGSTOP - 1) | 1 << (libc::SIGTSTP - 1);
 
-/// Loads the BPF iterator that reads each thread's CPU mode and pending signals, on first use. Loading is
-/// slow, so call this before freezing a container.
+/// Loads the BPF iterator that reads each thread's CPU mode and pending signals, on first use.
+/// Loading is slow, so call this before freezing a container.
 pub(crate) fn prepare() -> Result<&'static OwnedFd, HookRefusal> {
     static PROGRAM: OnceLock<OwnedFd> = OnceLock::new();
     if let Some(program) = PROGRAM.get() {
@@ -30,7 +30,9 @@ pub(crate) fn prepare() -> Result<&'static OwnedFd, HookRefusal> {
     }
 
     let loaded = load().map_err(|cause| {
-        HookRefusal::because(format!("failed to load the BPF program that inspects threads: {cause}"))
+        HookRefusal::because(format!(
+            "failed to load the BPF program that inspects threads: {cause}"
+        ))
     })?;
     Ok(PROGRAM.get_or_init(|| loaded))
 }
@@ -41,11 +43,13 @@ fn load() -> io::Result<OwnedFd> {
 
     // Before Linux 6.1, the task iterator cannot be restricted to one process.
     types.offset("bpf_iter_seq_task_common", "pid").ok_or_else(unsupported)?;
-    let (program, function) = program(types).zip(types.function("bpf_iter_task")).ok_or_else(unsupported)?;
+    let (program, function) =
+        program(types).zip(types.function("bpf_iter_task")).ok_or_else(unsupported)?;
     bpf::load(&program, function)
 }
 
-/// Refuses to dump a frozen container that has a thread in 32-bit mode or with a pending stop signal.
+/// Refuses to dump a frozen container that has a thread in 32-bit mode or with a pending stop
+/// signal.
 pub(crate) fn check(freezer: &Freezer) -> Result<(), HookRefusal> {
     let program = prepare()?;
     for pid in freezer.pids().map_err(|error| refusal(&error))? {
@@ -121,7 +125,9 @@ mod tests {
         let program = prepare().unwrap();
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let pid = Pid::from_raw(child.id().cast_signed());
-        kill(pid, Signal::SIGSTOP).and_then(|()| waitpid(pid, Some(WaitPidFlag::WUNTRACED))).unwrap();
+        kill(pid, Signal::SIGSTOP)
+            .and_then(|()| waitpid(pid, Some(WaitPidFlag::WUNTRACED)))
+            .unwrap();
         let stopped = find(program, pid.as_raw());
         kill(pid, Signal::SIGSTOP).unwrap();
         let twice = find(program, pid.as_raw());

@@ -1,9 +1,9 @@
-//! Checkpoint and restore of containers. This crate has the dump and restore sequences, and re-exports the crates in its
-//! subdirectories.
+//! Checkpoint and restore of containers. This crate has the dump and restore sequences, and
+//! re-exports the crates in its subdirectories.
 //!
-//! It works on one machine, knows nothing of the cluster, and never decides whether a container may run.
-//! After a dump, the container stays frozen until the caller kills or resumes it. A restored container waits
-//! until the caller releases it.
+//! It works on one machine, knows nothing of the cluster, and never decides whether a container may
+//! run. After a dump, the container stays frozen until the caller kills or resumes it. A restored
+//! container waits until the caller releases it.
 //!
 //! | crate | purpose |
 //! | --- | --- |
@@ -18,18 +18,17 @@ pub mod dump;
 mod escaped;
 pub mod restore;
 
+pub use criu::Criu;
+pub use criu::SharedNamespaces;
+pub use dirty::{DirtyPageTracker, DirtyTracking, read_pages};
 pub use dray_criu as criu;
 pub use dray_files as files;
 pub use dray_fixups::{chroot, locks, loopback, sockets, terminals, watches};
 pub use dray_inspect::{manifest, preflight, validation, verify};
 pub use dray_memory::{dirty, exclude, pager, pages};
-pub use dray_process::{bounded, freezer, inject, ranges, traced};
-
-pub use criu::Criu;
-pub use criu::SharedNamespaces;
-pub use dirty::{DirtyPageTracker, DirtyTracking, read_pages};
 pub use dray_process::checksums::{Checksums, ContentsDiffer};
 pub use dray_process::error::chain;
+pub use dray_process::{bounded, freezer, inject, ranges, traced};
 pub use dump::{DumpSpec, FrozenDump, HeldDump, PostDumpAction, PreparedDump};
 pub use exclude::ExcludedMemory;
 pub use freezer::Freezer;

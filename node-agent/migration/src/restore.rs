@@ -1,4 +1,5 @@
-//! Restores a container from a directory of CRIU images. The container becomes a child of the caller.
+//! Restores a container from a directory of CRIU images. The container becomes a child of the
+//! caller.
 //!
 //! ```text
 //! prepare ─► run ─► setup-namespaces ─► post-restore ─► pre-resume ─► post-resume ─► thawed, running
@@ -6,53 +7,54 @@
 //!                   network still empty and memory      frozen        chance to abort
 //! ```
 //!
-//! CRIU sets the processes' credentials, capabilities and seccomp filters only after `post-restore`. So the
-//! container is frozen before CRIU detaches and verified afterwards. From then on, the freezer keeps it
-//! stopped.
+//! CRIU sets the processes' credentials, capabilities and seccomp filters only after
+//! `post-restore`. So the container is frozen before CRIU detaches and verified afterwards. From
+//! then on, the freezer keeps it stopped.
 //!
-//! The caller is the container's shim. The restored init starts as a child of CRIU and is reparented to the
-//! shim, a child subreaper, when CRIU exits. (CRIU could create init as its own sibling, but it would then
-//! ptrace init until the end of the restore, which would prevent syscall injection while init is held.)
+//! The caller is the container's shim. The restored init starts as a child of CRIU and is
+//! reparented to the shim, a child subreaper, when CRIU exits. (CRIU could create init as its own
+//! sibling, but it would then ptrace init until the end of the restore, which would prevent syscall
+//! injection while init is held.)
 //!
-//! CRIU starts in a cgroup namespace rooted at the container's cgroup, and the container inherits that
-//! namespace. CRIU itself stays in the caller's cgroups, so the container's limits and freezer do not affect
-//! it.
+//! CRIU starts in a cgroup namespace rooted at the container's cgroup, and the container inherits
+//! that namespace. CRIU itself stays in the caller's cgroups, so the container's limits and freezer
+//! do not affect it.
 
 mod deleted;
 mod memfds;
 mod run;
 
-pub use dray_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
-
-use dray_criu::jail::{self, open_detached};
-use dray_criu::{Criu, CriuSession, SharedNamespaces};
-use dray_inspect::validation::{self, AddedRestriction, ImageValidationError};
-use dray_inspect::verify::VerifyError;
 use std::collections::BTreeSet;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
-use nix::sys::prctl::set_child_subreaper;
-use thiserror::Error;
-
 use dray_criu::cow::separate_offsets;
 use dray_criu::image::{ImagePatchError, clear_parent_death_signals};
+use dray_criu::jail::{self, open_detached};
 use dray_criu::rpc::{CriuOptions, CriuRequest, InheritFd, Kind};
 use dray_criu::session::{CriuEnvironment, CriuNotification, CriuSessionError, HookResult};
-use dray_inspect::manifest::{DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key};
+use dray_criu::{Criu, CriuSession, SharedNamespaces};
+use dray_inspect::manifest::{
+    DumpManifest, DumpManifestError, SHARED_PIDS_KEY, StdioPipes, mount_key,
+};
+pub use dray_inspect::spec::{MountSource, RestoreSpec, TcpRestoreMode};
+use dray_inspect::validation::{self, AddedRestriction, ImageValidationError};
+use dray_inspect::verify::VerifyError;
 use dray_linux::error::{OsContext, OsError};
 use dray_memory::pages::ReceivedMemfd;
 use dray_process::inject::{InjectError, inject_syscalls};
 use dray_process::vmas;
+use nix::sys::prctl::set_child_subreaper;
 use run::{RestoreInputs, RestoreRun};
+use thiserror::Error;
 
 /// The name of CRIU's log within the log directory.
 const RESTORE_LOG_FILE: &str = "restore.log";
 
-/// The container's ends of the new stdin, stdout and stderr pipes. `None` where the dumped container had no
-/// pipe.
+/// The container's ends of the new stdin, stdout and stderr pipes. `None` where the dumped
+/// container had no pipe.
 pub type StdioFds<'a> = [Option<BorrowedFd<'a>>; 3];
 
 /// A restore whose CRIU process is already running and waiting for the checkpoint's image files.
@@ -75,16 +77,16 @@ pub struct RestoredContainer {
     /// PID of the container's init, which is a child of the caller.
     pub init: i32,
     pub phases: RestorePhases,
-    /// Security restrictions of this node that the dumped container lacked and that were added to its CRIU
-    /// images.
+    /// Security restrictions of this node that the dumped container lacked and that were added to
+    /// its CRIU images.
     pub added_restrictions: BTreeSet<AddedRestriction>,
 }
 
 /// The duration of each phase of a CRIU restore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestorePhases {
-    /// Time from the restore request until the container was fully restored, excluding the `setup-namespaces`
-    /// hook.
+    /// Time from the restore request until the container was fully restored, excluding the
+    /// `setup-namespaces` hook.
     pub restore: Duration,
     /// Time spent in the `setup-namespaces` hook.
     pub network: Duration,
@@ -94,14 +96,14 @@ pub struct RestorePhases {
     pub resume: Duration,
 }
 
-/// An error restoring a container. The container never ran, and all its processes have been killed. If CRIU
-/// was killed before it could reap the container's init, the caller must reap it.
+/// An error restoring a container. The container never ran, and all its processes have been killed.
+/// If CRIU was killed before it could reap the container's init, the caller must reap it.
 #[derive(Debug, Error)]
 pub enum RestoreError {
     #[error(transparent)]
     Os(#[from] OsError),
-    /// The dump manifest (Dray's metadata next to the CRIU images) could not be read, or it lists a mount
-    /// that the restore does not provide.
+    /// The dump manifest (Dray's metadata next to the CRIU images) could not be read, or it lists a
+    /// mount that the restore does not provide.
     #[error("failed to load the dump manifest")]
     Manifest(#[from] DumpManifestError),
     /// The CRIU images are malformed or request more privileges than the container is allowed.
@@ -125,9 +127,13 @@ pub enum RestoreError {
     },
 }
 
-/// Starts CRIU for a restore ahead of time, before the CRIU images are available. Makes the caller a child
-/// subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
-pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<PreparedRestore, RestoreError> {
+/// Starts CRIU for a restore ahead of time, before the CRIU images are available. Makes the caller
+/// a child subreaper (`PR_SET_CHILD_SUBREAPER`), so that the restored init becomes its child.
+pub fn prepare(
+    criu: &Criu,
+    spec: RestoreSpec,
+    stdio: StdioFds<'_>,
+) -> Result<PreparedRestore, RestoreError> {
     set_child_subreaper(true).context("become a child subreaper")?;
     let mut inherit = Vec::new();
     let mut numbers = [None; 3];
@@ -139,20 +145,28 @@ pub fn prepare(criu: &Criu, spec: RestoreSpec, stdio: StdioFds<'_>) -> Result<Pr
     }
     let mut pid_namespace = None;
     if spec.shares == Some(SharedNamespaces::Processes) {
-        // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its own as a
-        // placeholder; `NamespaceJoiner` joins the real one.
+        // CRIU needs a PID namespace to join, but the shared one does not exist yet. Give it its
+        // own as a placeholder; `NamespaceJoiner` joins the real one.
         let own = fs::File::open("/proc/self/ns/pid").context("open /proc/self/ns/pid")?;
         pid_namespace = Some(InheritFd { key: SHARED_PIDS_KEY.to_owned(), fd: own.as_raw_fd() });
         inherit.push(own.into());
     }
     let environment =
         CriuEnvironment { cgroups: spec.cgroups.clone(), inherit, ..CriuEnvironment::default() };
-    let binds = jail::container_binds(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
+    let binds =
+        jail::container_binds(&spec.root, spec.mounts.iter().map(|mount| mount.source.as_path()));
     let session = criu
         .start_jailed(environment, &binds)
         .map_err(|cause| RestoreError::Criu { images: spec.images.clone(), cause })?;
     vmas::prepare();
-    Ok(PreparedRestore { spec, session, stdio: numbers, pid_namespace, main_init: None, memfds: Vec::new() })
+    Ok(PreparedRestore {
+        spec,
+        session,
+        stdio: numbers,
+        pid_namespace,
+        main_init: None,
+        memfds: Vec::new(),
+    })
 }
 
 /// Restores a container in one step: calls [`prepare`], then [`PreparedRestore::run`].
@@ -172,8 +186,8 @@ impl PreparedRestore {
         self.session.pid()
     }
 
-    /// Sets the init PID of the task's main container, whose namespaces this container shares. The main
-    /// container's restore must have reached CRIU's `setup-namespaces` hook.
+    /// Sets the init PID of the task's main container, whose namespaces this container shares. The
+    /// main container's restore must have reached CRIU's `setup-namespaces` hook.
     pub fn set_main_init(&mut self, main: i32) {
         self.main_init = Some(main);
     }
@@ -190,12 +204,12 @@ impl PreparedRestore {
 
     /// Restores the container and returns once it is running.
     ///
-    /// `hook` is called for every CRIU notification and may block indefinitely. An error from it aborts the
-    /// restore. Init is placed in the container's cgroups before the `setup-namespaces` hook, and no
-    /// container code runs until the `post-resume` hook returns.
+    /// `hook` is called for every CRIU notification and may block indefinitely. An error from it
+    /// aborts the restore. Init is placed in the container's cgroups before the `setup-namespaces`
+    /// hook, and no container code runs until the `post-resume` hook returns.
     ///
-    /// The restored init has no parent-death signal, even if it had one when dumped. Use [`set_parent_death_signal`]
-    /// to set it again.
+    /// The restored init has no parent-death signal, even if it had one when dumped. Use
+    /// [`set_parent_death_signal`] to set it again.
     ///
     /// # Errors
     /// [`RestoreError`] describes the state that a failed restore leaves behind.
@@ -220,8 +234,11 @@ impl PreparedRestore {
             dray_criu::registers::remove_xsave(&self.spec.images)?;
         }
         clear_parent_death_signals(&self.spec.images)?;
-        let (memfds, seals) =
-            memfds::hand_over(&self.spec, self.pid().cast_signed(), std::mem::take(&mut self.memfds))?;
+        let (memfds, seals) = memfds::hand_over(
+            &self.spec,
+            self.pid().cast_signed(),
+            std::mem::take(&mut self.memfds),
+        )?;
         separate_offsets(&self.spec.images)?;
         dray_criu::zombies::leave_dead_sessions(&self.spec.images)?;
         let images = open_detached(&self.spec.images).path_context("open", &self.spec.images)?;
@@ -238,10 +255,15 @@ impl PreparedRestore {
             added_restrictions,
             cgroups: manifest.cgroups,
         };
-        let mut run =
-            RestoreRun::new(&self.spec, checkpoint, (self.pid().cast_signed(), self.main_init), hook);
-        let result =
-            self.session.run(&request, &log, &mut |notification| run.handle_notification(notification));
+        let mut run = RestoreRun::new(
+            &self.spec,
+            checkpoint,
+            (self.pid().cast_signed(), self.main_init),
+            hook,
+        );
+        let result = self
+            .session
+            .run(&request, &log, &mut |notification| run.handle_notification(notification));
         run.finish(result.map(drop))
     }
 }
@@ -256,20 +278,21 @@ fn remove_shared_state(spec: &RestoreSpec) -> Result<(), OsError> {
     Ok(())
 }
 
-/// Sets `PR_SET_PDEATHSIG` in a restored init, so that the kernel kills it when its parent dies. A normally
-/// started init sets this itself.
+/// Sets `PR_SET_PDEATHSIG` in a restored init, so that the kernel kills it when its parent dies. A
+/// normally started init sets this itself.
 ///
 /// # Errors
 /// Fails if init has exited or does not stop for syscall injection.
 pub fn set_parent_death_signal(init: i32) -> Result<(), InjectError> {
-    let signal = [libc::PR_SET_PDEATHSIG, libc::SIGKILL].map(|number| u64::from(number.unsigned_abs()));
+    let signal =
+        [libc::PR_SET_PDEATHSIG, libc::SIGKILL].map(|number| u64::from(number.unsigned_abs()));
     inject_syscalls(init, |session| {
         session.syscall(libc::SYS_prctl, [signal[0], signal[1], 0, 0, 0, 0]).map(drop)
     })
 }
 
-/// Maps each dumped stdio pipe to the descriptor that replaces it. A pipe shared by two streams must be
-/// listed only once.
+/// Maps each dumped stdio pipe to the descriptor that replaces it. A pipe shared by two streams
+/// must be listed only once.
 fn inherited(pipes: &StdioPipes, numbers: [Option<i32>; 3]) -> Vec<InheritFd> {
     let mut found: Vec<InheritFd> = Vec::new();
     for (pipe, number) in pipes.iter().zip(numbers) {

@@ -1,5 +1,5 @@
-//! Dump and restore of real containers whose memory bypasses CRIU, through the page store and the pager. Has
-//! the same requirements as `container.rs`.
+//! Dump and restore of real containers whose memory bypasses CRIU, through the page store and the
+//! pager. Has the same requirements as `container.rs`.
 
 #![expect(unreachable_pub, reason = "the fixture is a module of several test binaries")]
 
@@ -18,8 +18,8 @@ use dray_migration::criu::session::{CriuEvent, HookRefusal};
 use dray_migration::dirty::{PageBatch, PageReadOutcome, ProcessScan};
 use dray_migration::pager::{Pager, PagerReport};
 use dray_migration::{
-    DirtyPageTracker, DirtyTracking, ExcludedMemory, PageStore, PageStoreError, PostDumpAction, Ranges,
-    RestoredContainer, SealedStore, Span, read_pages,
+    DirtyPageTracker, DirtyTracking, ExcludedMemory, PageStore, PageStoreError, PostDumpAction,
+    Ranges, RestoredContainer, SealedStore, Span, read_pages,
 };
 use fixture::{Container, TEST_TIMEOUT, holding, workload};
 
@@ -29,14 +29,16 @@ fn workload() {
     workload::run_if_asked();
 }
 
-/// Dumps and kills the container, with its memory going into a page store instead of the CRIU images.
+/// Dumps and kills the container, with its memory going into a page store instead of the CRIU
+/// images.
 fn dump_and_kill(container: &mut Container) -> SealedStore {
     let mut store = new_store();
     let freezer = container.freezer();
     let mut take = || {
         let pids = freezer.pids().expect("pids");
-        let carried =
-            pids.iter().map(|pid| (*pid, memory::take(*pid, memory::container_pid(*pid), &mut store)));
+        let carried = pids
+            .iter()
+            .map(|pid| (*pid, memory::take(*pid, memory::container_pid(*pid), &mut store)));
         Ok(carried.collect::<ExcludedMemory>())
     };
     dump_with(container, &mut take);
@@ -52,7 +54,10 @@ fn new_store() -> PageStore {
     PageStore::create(&env::temp_dir(), 4 << 30).expect("a store")
 }
 
-fn dump_with(container: &mut Container, take: &mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>) {
+fn dump_with(
+    container: &mut Container,
+    take: &mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>,
+) {
     let held = container.freeze_for_dump().dump(&take().expect("the memory")).expect("dump");
     assert!(held.phases().memory_excluded, "the memory was not excluded from the CRIU dump");
     held.finish(PostDumpAction::Kill).expect("kill");
@@ -68,8 +73,8 @@ struct PreCopy {
 }
 
 impl PreCopy {
-    /// Runs one pre-copy round. Returns the ranges to exclude from the CRIU dump, and the number of pages
-    /// sent.
+    /// Runs one pre-copy round. Returns the ranges to exclude from the CRIU dump, and the number of
+    /// pages sent.
     fn round(&mut self, frozen: bool) -> (ExcludedMemory, u64) {
         let scan = self.tracker.scan().expect("scan");
         for ended in &scan.exited {
@@ -113,7 +118,10 @@ fn images_bytes(images: &Path) -> u64 {
 }
 
 /// Restores the container with a pager, and returns the pager while it is still filling memory.
-fn restore(container: &mut Container, store: SealedStore) -> Result<(RestoredContainer, Pager), String> {
+fn restore(
+    container: &mut Container,
+    store: SealedStore,
+) -> Result<(RestoredContainer, Pager), String> {
     let freezer = container.freezer();
     let mut store = Some(store);
     let mut pager = None;
@@ -150,7 +158,8 @@ fn dump_and_restore(mib: usize, times: usize) {
     for _ in 0..times {
         let before = container.rounds.next();
         let store = dump_and_kill(&mut container);
-        let (restored, mut pager) = restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
+        let (restored, mut pager) =
+            restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
         eprintln!("{restored:?}");
         assert!(container.rounds.next() > before);
         let filled = report(&mut pager);
@@ -170,8 +179,8 @@ fn restores_large_container_through_pager() {
     dump_and_restore(256, 2);
 }
 
-/// Pre-copies memory while the container runs, and checks that only the remaining dirty pages are sent during
-/// the freeze.
+/// Pre-copies memory while the container runs, and checks that only the remaining dirty pages are
+/// sent during the freeze.
 #[test]
 fn restores_container_after_precopy() {
     let mut container = Container::start(64);
@@ -181,12 +190,12 @@ fn restores_container_after_precopy() {
     }
 }
 
-/// Pre-copies, dumps and restores the container. Returns the number of pages sent in the first and the last
-/// round.
+/// Pre-copies, dumps and restores the container. Returns the number of pages sent in the first and
+/// the last round.
 fn precopy_and_restore(container: &mut Container) -> [u64; 2] {
     container.rounds.next();
-    let tracker =
-        DirtyPageTracker::new(DirtyTracking::detect(), container.freezer()).with_files(Default::default());
+    let tracker = DirtyPageTracker::new(DirtyTracking::detect(), container.freezer())
+        .with_files(Default::default());
     let mut copy = PreCopy { tracker, store: new_store(), stored: BTreeMap::new() };
     let (_, first) = copy.round(false);
     for _ in 0..3 {
@@ -216,7 +225,8 @@ fn dump_and_restore_holding(what: &str) {
     for _ in 0..2 {
         container.rounds.next();
         let store = dump_and_kill(&mut container);
-        let (_, mut pager) = restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
+        let (_, mut pager) =
+            restore(&mut container, store).unwrap_or_else(|error| panic!("{error}"));
         assert!(matches!(report(&mut pager), PagerReport::Filled { .. }));
         container.rounds.next();
     }
@@ -272,8 +282,8 @@ impl HugePages {
 
     fn reserve() -> Option<Self> {
         let reserved = Self { before: Self::count()? };
-        // CRIU recognizes huge pages only if it can map one when it starts. Every CRIU does that, so each
-        // test that runs meanwhile may hold one for its dump and one for its restore.
+        // CRIU recognizes huge pages only if it can map one when it starts. Every CRIU does that,
+        // so each test that runs meanwhile may hold one for its dump and one for its restore.
         let tests = thread::available_parallelism().ok()?.get() as u64;
         let wanted = reserved.before + 2 + 2 * tests;
         fs::write(Self::COUNT, wanted.to_string()).ok()?;

@@ -1,4 +1,5 @@
-//! Real dumps and restores of a real process tree. Needs root, CRIU, `bash`, `unshare`, `nsenter` and `ip`.
+//! Real dumps and restores of a real process tree. Needs root, CRIU, `bash`, `unshare`, `nsenter`
+//! and `ip`.
 
 #![expect(unreachable_pub, reason = "the fixture is a module of several test binaries")]
 #![expect(dead_code, reason = "this binary doesn't use all of the fixture")]
@@ -18,13 +19,14 @@ use std::time::Duration;
 use dray_migration::criu::session::{CriuEvent, CriuSessionError, HookRefusal};
 use dray_migration::dump::DumpError;
 use dray_migration::{
-    DumpSpec, ExcludedMemory, Freezer, HeldDump, PostDumpAction, PreparedDump, Ranges, Span, preflight,
+    DumpSpec, ExcludedMemory, Freezer, HeldDump, PostDumpAction, PreparedDump, Ranges, Span,
+    preflight,
 };
 use fixture::{Container, children, criu, freezers, kill_by_pid, locking, wait_for, workload};
 use nix::fcntl::{FcntlArg, fcntl};
 
-/// Not a test: the entry point when this binary runs as the container's workload, or as a mock agent that
-/// gets killed.
+/// Not a test: the entry point when this binary runs as the container's workload, or as a mock
+/// agent that gets killed.
 #[test]
 fn workload() {
     workload::run_if_asked();
@@ -33,11 +35,13 @@ fn workload() {
     }
 }
 
-/// Acts as an agent: runs the dump described in `DRAY_TEST_DUMP`, and keeps the dumped container frozen
-/// forever.
+/// Acts as an agent: runs the dump described in `DRAY_TEST_DUMP`, and keeps the dumped container
+/// frozen forever.
 fn agent() {
-    let spec: DumpSpec = serde_json::from_str(&env::var("DRAY_TEST_DUMP").expect("a dump")).expect("a dump");
-    let frozen = PreparedDump::start(&criu(), &spec, &[]).and_then(PreparedDump::freeze).expect("freeze");
+    let spec: DumpSpec =
+        serde_json::from_str(&env::var("DRAY_TEST_DUMP").expect("a dump")).expect("a dump");
+    let frozen =
+        PreparedDump::start(&criu(), &spec, &[]).and_then(PreparedDump::freeze).expect("freeze");
     let _held = frozen.dump(&ExcludedMemory::new()).expect("dump");
 
     fs::write(spec.logs.join("held"), b"").expect("write the marker file");
@@ -60,8 +64,8 @@ fn container_per_freezer() -> impl Iterator<Item = Container> {
     freezers().into_iter().map(|top| Container::start_below(&top, 1))
 }
 
-/// Asserts that the container is frozen, thaws it, and asserts that it resumes with its memory and connection
-/// intact.
+/// Asserts that the container is frozen, thaws it, and asserts that it resumes with its memory and
+/// connection intact.
 fn assert_resumes(container: &Container) {
     container.rounds.assert_stopped();
     assert!(container.freezer().is_frozen().expect("a state"));
@@ -95,18 +99,20 @@ fn dump_and_restore(mut container: Container) {
     }
 }
 
-/// Asserts that the container's cgroup has its full path on the host, but appears as `/` in its cgroup
-/// namespace.
+/// Asserts that the container's cgroup has its full path on the host, but appears as `/` in its
+/// cgroup namespace.
 fn assert_cgroup_namespace(init: i32) {
     let path = format!("/proc/{init}/cgroup");
     let namespace = format!("--cgroup=/proc/{init}/ns/cgroup");
-    let inside = Command::new("nsenter").args([&namespace, "cat", &path]).output().expect("nsenter").stdout;
+    let inside =
+        Command::new("nsenter").args([&namespace, "cat", &path]).output().expect("nsenter").stdout;
     let inside = String::from_utf8(inside).expect("text");
     assert!(fs::read_to_string(&path).expect("cgroups").contains("/dray-checkpoint-"));
     assert!(inside.contains(":/\n") && !inside.contains("dray-checkpoint-"), "{inside}");
 }
 
-/// Lists the file locks of each process from `/proc/PID/fdinfo`, with descriptor, type, access and range.
+/// Lists the file locks of each process from `/proc/PID/fdinfo`, with descriptor, type, access and
+/// range.
 fn locks(container: &Container) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for pid in container.freezer().pids().expect("pids") {
@@ -144,8 +150,8 @@ fn file_locks_are_restored() {
     }
 }
 
-/// CRIU's dump omits a lock that a child took through an inherited descriptor. Here another process takes
-/// that lock before the restore.
+/// CRIU's dump omits a lock that a child took through an inherited descriptor. Here another process
+/// takes that lock before the restore.
 #[test]
 fn lost_lock_fails_the_restore() {
     let mut container = Container::holding("locks", &|_| {});
@@ -156,7 +162,8 @@ fn lost_lock_fails_the_restore() {
     let lock = locking::range(libc::F_WRLCK, 205, 1);
     fcntl(&file, FcntlArg::F_SETLK(&lock)).expect("a lock");
     let refused = container.restore(&mut |_| Ok(())).unwrap_err();
-    let expected = "failed to reacquire a POSIX write lock of bytes 200 to 209 on /tmp/posix (descriptor 0)";
+    let expected =
+        "failed to reacquire a POSIX write lock of bytes 200 to 209 on /tmp/posix (descriptor 0)";
     assert!(refused.contains(expected), "{refused}");
     drop(file);
     assert_eq!(container.rounds_on_disk(), at_dump, "the container must not have run");
@@ -196,7 +203,10 @@ fn kill_criu_after_dump(container: Container) {
     assert_eq!(killed, 1, "expected exactly one CRIU process");
 
     let error = held.finish(PostDumpAction::Keep).expect_err("CRIU is dead");
-    assert!(matches!(error, DumpError::Criu { cause: CriuSessionError::Exited { .. }, .. }), "{error:?}");
+    assert!(
+        matches!(error, DumpError::Criu { cause: CriuSessionError::Exited { .. }, .. }),
+        "{error:?}"
+    );
     assert_resumes(&container);
 }
 
@@ -231,7 +241,11 @@ fn rejected_restore_cleans_up_and_can_be_retried() {
         let mut init = None;
         let refused = container.restore(&mut |notification| {
             init = notification.pid.or(init);
-            if notification.event == stage { Err(HookRefusal::because("migration aborted")) } else { Ok(()) }
+            if notification.event == stage {
+                Err(HookRefusal::because("migration aborted"))
+            } else {
+                Ok(())
+            }
         });
         assert!(refused.unwrap_err().contains("migration aborted"));
         container.init = init.unwrap();
@@ -269,7 +283,8 @@ fn freezer_freezes_thaws_and_kills() {
     for top in freezers() {
         let cgroup = fixture::make_cgroup(&top);
         let freezer = Freezer::at(&cgroup).unwrap();
-        // Count output, not CPU time: a process is reported as frozen just before it leaves its CPU.
+        // Count output, not CPU time: a process is reported as frozen just before it leaves its
+        // CPU.
         let output = tempfile::tempfile().unwrap();
         let mut counter = Command::new("sh");
         counter.args(["-c", "while :; do echo; done"]).stdout(output.try_clone().unwrap());
@@ -290,7 +305,11 @@ fn freezer_freezes_thaws_and_kills() {
         assert!(freezer.pids().unwrap().is_empty());
         fs::remove_dir(&cgroup).unwrap();
         assert!(
-            freezer.freeze(fixture::TEST_TIMEOUT).unwrap_err().to_string().contains(cgroup.to_str().unwrap())
+            freezer
+                .freeze(fixture::TEST_TIMEOUT)
+                .unwrap_err()
+                .to_string()
+                .contains(cgroup.to_str().unwrap())
         );
     }
 }
@@ -311,7 +330,9 @@ fn preflight_detects_exec_processes() {
         .stdin(Stdio::piped())
         .spawn()
         .unwrap();
-    wait_for("a blocker", || inspect().blockers.iter().any(|blocker| blocker.to_string().contains("exec")));
+    wait_for("a blocker", || {
+        inspect().blockers.iter().any(|blocker| blocker.to_string().contains("exec"))
+    });
     drop(exec.stdin.take());
     exec.wait().unwrap();
     wait_for("no blocker", || inspect().blockers.is_empty());
@@ -336,8 +357,8 @@ fn anonymous(pid: i32) -> Ranges {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("maps");
     let spans = maps.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let anonymous =
-            fields[1].starts_with("rw-p") && matches!(fields.get(5), None | Some(&"[heap]" | &"[stack]"));
+        let anonymous = fields[1].starts_with("rw-p")
+            && matches!(fields.get(5), None | Some(&"[heap]" | &"[stack]"));
         let (start, end) = fields[0].split_once('-')?;
         let address = |text: &str| u64::from_str_radix(text, 16).expect("address");
         anonymous.then(|| Span { start: address(start), end: address(end) })
@@ -345,7 +366,8 @@ fn anonymous(pid: i32) -> Ranges {
     spans.collect()
 }
 
-/// Dumps the container without the `carried` ranges, keeps it frozen, and returns the duration of the dump.
+/// Dumps the container without the `carried` ranges, keeps it frozen, and returns the duration of
+/// the dump.
 fn dump_excluding(container: &Container, carried: ExcludedMemory) -> Duration {
     let held = container.freeze_for_dump().dump(&carried).expect("dump");
     let phases = held.phases();
@@ -368,7 +390,9 @@ fn images_omit_excluded_memory() {
         let container = Container::start(mib.parse().expect("MiB"));
         let everything = all_anonymous_memory(&container);
         let mut mappings = Vec::new();
-        for carried in [ExcludedMemory::new(), everything.clone(), ExcludedMemory::new(), everything] {
+        for carried in
+            [ExcludedMemory::new(), everything.clone(), ExcludedMemory::new(), everything]
+        {
             let withheld = !carried.is_empty();
             let time = dump_excluding(&container, carried);
             let bytes: usize = images(&container, "pages-").values().map(Vec::len).sum();
@@ -384,7 +408,8 @@ fn images_omit_excluded_memory() {
     }
 }
 
-/// CRIU fails to write its images before it reaches the point where memory is excluded from the dump.
+/// CRIU fails to write its images before it reaches the point where memory is excluded from the
+/// dump.
 #[test]
 fn dump_failure_before_memory_exclusion_cleans_up() {
     let container = Container::start(1);
@@ -393,7 +418,10 @@ fn dump_failure_before_memory_exclusion_cleans_up() {
     fs::create_dir(container.images()).expect("recreate the images directory");
 
     let error = frozen.dump(&all_anonymous_memory(&container)).expect_err("the dump must fail");
-    assert!(matches!(error, DumpError::Criu { cause: CriuSessionError::Failed { .. }, .. }), "{error:?}");
+    assert!(
+        matches!(error, DumpError::Criu { cause: CriuSessionError::Failed { .. }, .. }),
+        "{error:?}"
+    );
     assert!(!children(id()).into_iter().any(is_criu));
     assert_resumes(&container);
 }

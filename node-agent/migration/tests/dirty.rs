@@ -1,5 +1,5 @@
-//! Tracks the dirty pages of running processes, and checks the resulting copy against their actual memory.
-//! Needs root and a cgroup freezer.
+//! Tracks the dirty pages of running processes, and checks the resulting copy against their actual
+//! memory. Needs root and a cgroup freezer.
 #![expect(unreachable_pub, reason = "the modules are shared by several test binaries")]
 
 mod blocked;
@@ -58,7 +58,8 @@ impl Target {
         if found.fresh {
             pages.clear();
         }
-        let there: Ranges = pages.keys().map(|at| Span { start: *at, end: at + PAGE_BYTES }).collect();
+        let there: Ranges =
+            pages.keys().map(|at| Span { start: *at, end: at + PAGE_BYTES }).collect();
         for span in found.dropped(&there).iter() {
             forget(pages, span);
         }
@@ -86,7 +87,8 @@ impl Target {
         }
     }
 
-    /// Asserts that the target's copy of every tracked mapping matches the process's memory, page by page.
+    /// Asserts that the target's copy of every tracked mapping matches the process's memory, page
+    /// by page.
     fn assert_matches(&self, scan: &MemoryScan) {
         let alive: Vec<u32> = scan.processes.iter().map(|found| found.process).collect();
         assert!(
@@ -123,10 +125,12 @@ fn mapped_files(pid: i32) -> Vec<(Span, File, u64)> {
     maps.lines().filter_map(mapped).collect()
 }
 
-/// Returns the content of a page that the process has never written: zeros, or the mapped file's data.
+/// Returns the content of a page that the process has never written: zeros, or the mapped file's
+/// data.
 fn untouched(at: u64, mapped: &[(Span, File, u64)]) -> Vec<u8> {
     let mut page = vec![0; 4096];
-    if let Some((span, file, offset)) = mapped.iter().find(|(span, ..)| (span.start..span.end).contains(&at))
+    if let Some((span, file, offset)) =
+        mapped.iter().find(|(span, ..)| (span.start..span.end).contains(&at))
     {
         // The file may end within the page.
         let _bytes = file.read_at(&mut page, offset + at - span.start).expect("read the file");
@@ -147,7 +151,10 @@ fn assert_pages_equal(
             let have = pages.get(&at).cloned().unwrap_or_else(|| untouched(at, mapped));
             assert!(have == page, "page {at:#x}");
         } else {
-            assert!(!pages.contains_key(&at), "the target has content for the guard page at {at:#x}");
+            assert!(
+                !pages.contains_key(&at),
+                "the target has content for the guard page at {at:#x}"
+            );
         }
     }
 }
@@ -162,7 +169,10 @@ fn forget(pages: &mut BTreeMap<u64, Vec<u8>>, span: Span) {
 /// Returns the indices of the pages in `of` within the 64-page mapping at `start`.
 fn pages(of: &Ranges, start: u64) -> Vec<u64> {
     let within = of.within(Span { start, end: start + 64 * PAGE_BYTES });
-    within.flat_map(|span| (span.start..span.end).step_by(4096)).map(|at| (at - start) / PAGE_BYTES).collect()
+    within
+        .flat_map(|span| (span.start..span.end).step_by(4096))
+        .map(|at| (at - start) / PAGE_BYTES)
+        .collect()
 }
 
 #[test]
@@ -234,7 +244,8 @@ fn target_matches_frozen_memory_with_direct_io() {
     track_and_compare(DirtyTracking::detect(), 40, "direct");
 }
 
-/// Most of the processes that wrote to the shared memory have exited by the freeze, or never mapped it.
+/// Most of the processes that wrote to the shared memory have exited by the freeze, or never mapped
+/// it.
 #[test]
 fn target_matches_frozen_shared_memory() {
     track_and_compare(DirtyTracking::detect(), 40, "share");
@@ -243,7 +254,8 @@ fn target_matches_frozen_shared_memory() {
 
 #[test]
 fn holes_in_shared_memory_cost_nothing() {
-    let peak_kib = || procfs::process::Process::myself().and_then(|own| own.status()).expect("status").vmhwm;
+    let peak_kib =
+        || procfs::process::Process::myself().and_then(|own| own.status()).expect("status").vmhwm;
     let program = TestProcess::start("sparse");
     let cgroup = Cgroup::make();
     cgroup.take(&program);
@@ -260,7 +272,8 @@ fn holes_in_shared_memory_cost_nothing() {
 #[test]
 fn direct_io_pages_stay_dirty_for_a_while() {
     const RECHECK_PERIOD: Duration = Duration::from_secs(2);
-    /// Size of the read. Smaller writes don't count, because stopping the process may dirty its stack.
+    /// Size of the read. Smaller writes don't count, because stopping the process may dirty its
+    /// stack.
     const READ_BYTES: u64 = 32 * 4096;
     let mut program = TestProcess::start("direct-once");
     let cgroup = Cgroup::make();
@@ -284,8 +297,8 @@ fn direct_io_pages_stay_dirty_for_a_while() {
     assert!(last - written >= RECHECK_PERIOD, "{:?}", last - written);
 }
 
-/// A soft-dirty scan stops all threads and must resume them, whether or not the kernel supports soft-dirty
-/// bits.
+/// A soft-dirty scan stops all threads and must resume them, whether or not the kernel supports
+/// soft-dirty bits.
 #[test]
 fn soft_dirty_scan_resumes_all_threads() {
     let program = TestProcess::start("mutate");
@@ -296,13 +309,18 @@ fn soft_dirty_scan_resumes_all_threads() {
         tracker.scan().expect("scan");
         thread::sleep(Duration::from_millis(2));
     }
-    let tasks = || std::fs::read_dir(format!("/proc/{}/task", program.pid())).expect("tasks").flatten();
-    let ran = |path: &std::path::Path| std::fs::read_to_string(path.join("schedstat")).unwrap_or_default();
+    let tasks =
+        || std::fs::read_dir(format!("/proc/{}/task", program.pid())).expect("tasks").flatten();
+    let ran = |path: &std::path::Path| {
+        std::fs::read_to_string(path.join("schedstat")).unwrap_or_default()
+    };
     let mut before = Vec::new();
-    // On a busy host a thread may wait a while for a CPU, but a thread that is still stopped never runs.
+    // On a busy host a thread may wait a while for a CPU, but a thread that is still stopped never
+    // runs.
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
-        // The process occasionally re-executes itself, and has fewer threads until it has restarted.
+        // The process occasionally re-executes itself, and has fewer threads until it has
+        // restarted.
         if before.len() < 4 {
             before = tasks().map(|task| (ran(&task.path()), task.path())).collect();
             // A thread that exits between listing and reading would appear stopped forever.
@@ -314,7 +332,10 @@ fn soft_dirty_scan_resumes_all_threads() {
         if still <= 1 && before.len() >= 4 {
             break;
         }
-        assert!(Instant::now() < deadline, "{still} of these threads have not run since: {before:?}");
+        assert!(
+            Instant::now() < deadline,
+            "{still} of these threads have not run since: {before:?}"
+        );
     }
 }
 
@@ -341,13 +362,14 @@ fn target_matches_without_dirty_tracking() {
     track_and_compare(DirtyTracking::None, 10, "mutate");
 }
 
-/// Scans a process running `role` for several rounds, and compares the target's copy with its memory at every
-/// freeze.
+/// Scans a process running `role` for several rounds, and compares the target's copy with its
+/// memory at every freeze.
 fn track_and_compare(engine: DirtyTracking, rounds: u32, role: &str) {
     let program = TestProcess::start(role);
     let cgroup = Cgroup::make();
     cgroup.take(&program);
-    let mut tracker = DirtyPageTracker::new(engine, cgroup.0.clone()).with_files(Default::default());
+    let mut tracker =
+        DirtyPageTracker::new(engine, cgroup.0.clone()).with_files(Default::default());
     let mut target = Target::default();
     let mut last = 0;
     for round in 0..rounds {
@@ -373,5 +395,8 @@ fn track_and_compare(engine: DirtyTracking, rounds: u32, role: &str) {
     let state = procfs::process::Process::new(program.pid())
         .and_then(|process| process.stat())
         .expect("process state");
-    assert!(state.state != 'Z' || state.num_threads > 1, "the tracked process died, so nothing was compared");
+    assert!(
+        state.state != 'Z' || state.num_threads > 1,
+        "the tracked process died, so nothing was compared"
+    );
 }

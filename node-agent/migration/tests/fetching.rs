@@ -1,5 +1,5 @@
-//! Post-copy tests with real processes. Their memory is removed, and half of it arrives only on the pager's
-//! request: late, in pieces, over connections that break, or never.
+//! Post-copy tests with real processes. Their memory is removed, and half of it arrives only on the
+//! pager's request: late, in pieces, over connections that break, or never.
 #![expect(unsafe_code, reason = "the test subject calls mmap, mremap and mprotect directly")]
 
 mod memory;
@@ -30,8 +30,8 @@ fn subject_main() {
 /// The pages that remain on the source, by PID and address.
 type SourcePages = BTreeMap<u32, BTreeMap<u64, Vec<u8>>>;
 
-/// Starts a test subject and removes its memory. Returns it with a page store holding half of the pages, and
-/// the other half.
+/// Starts a test subject and removes its memory. Returns it with a page store holding half of the
+/// pages, and the other half.
 fn start_with_half_missing(scenario: &str) -> (Subject, PageStore, SourcePages) {
     let subject = Subject::start(scenario);
     let contents = |pid: &i32| (pid.cast_unsigned(), memory::contents(*pid));
@@ -73,19 +73,31 @@ fn serve_pages(line: PagerConnection, source: SourcePages, times: usize) -> Join
     })
 }
 
-fn answer(line: &PagerConnection, source: &SourcePages, PageRequest { process, pages, .. }: PageRequest) {
+fn answer(
+    line: &PagerConnection,
+    source: &SourcePages,
+    PageRequest { process, pages, .. }: PageRequest,
+) {
     let all = (pages.start..pages.end).step_by(4096).map(|page| &source[&process][&page][..]);
     let all = all.collect::<Vec<_>>().concat();
-    for (address, bytes) in (pages.start..).step_by(SUPPLY_BYTES_MAX).zip(all.chunks(SUPPLY_BYTES_MAX)) {
+    for (address, bytes) in
+        (pages.start..).step_by(SUPPLY_BYTES_MAX).zip(all.chunks(SUPPLY_BYTES_MAX))
+    {
         let supply = if bytes.iter().all(|byte| *byte == 0) {
-            PageResponse::Zero { process, pages: Span { start: address, end: address + bytes.len() as u64 } }
+            PageResponse::Zero {
+                process,
+                pages: Span { start: address, end: address + bytes.len() as u64 },
+            }
         } else {
             PageResponse::Pages { process, address, bytes }
         };
         retry_would_block(|| match line.send_response(supply) {
             // The pager disconnects when it has all pages or gets a new connection.
             Err(cause)
-                if matches!(cause.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) =>
+                if matches!(
+                    cause.kind(),
+                    io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+                ) =>
             {
                 Ok(())
             }
@@ -101,10 +113,15 @@ fn retry_would_block<T>(mut attempt: impl FnMut() -> io::Result<T>) -> T {
     })
 }
 
-/// Starts a pager, breaks its first connection after one request, and waits until it is ready on a second
-/// one.
-fn attached(subject: &Subject, store: PageStore, source: &SourcePages) -> (Pager, JoinHandle<usize>) {
-    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+/// Starts a pager, breaks its first connection after one request, and waits until it is ready on a
+/// second one.
+fn attached(
+    subject: &Subject,
+    store: PageStore,
+    source: &SourcePages,
+) -> (Pager, JoinHandle<usize>) {
+    let mut pager =
+        Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     serve_pages(connect(&pager), source.clone(), 1).join().expect("page server thread");
     let server = serve_pages(connect(&pager), source.clone(), usize::MAX);
     assert_eq!(next(&mut pager), PagerReport::Ready);
@@ -121,7 +138,8 @@ fn run_postcopy(scenario: &str) {
     let PagerReport::Filled { pages, .. } = next(&mut pager) else {
         panic!("the pager did not fill all pages")
     };
-    let urgent = first.join().expect("page server thread") + second.join().expect("page server thread");
+    let urgent =
+        first.join().expect("page server thread") + second.join().expect("page server thread");
     eprintln!("{scenario}: {pages} pages, {urgent} urgent requests");
 }
 
@@ -160,22 +178,25 @@ fn fills_pages_for_multiple_processes() {
 fn full_socket_buffer_does_not_disconnect() {
     let (mut subject, store, source) = start_with_half_missing("threads");
     let (mut pager, first) = attached(&subject, store, &source);
-    let narrow = connect_by(&pager, |line| setsockopt(line, sockopt::SndBuf, &1).expect("a small buffer"));
+    let narrow =
+        connect_by(&pager, |line| setsockopt(line, sockopt::SndBuf, &1).expect("a small buffer"));
     subject.go();
     let second = serve_pages(narrow, source, usize::MAX);
     subject.assert_success();
     assert!(matches!(next(&mut pager), PagerReport::Filled { .. }));
-    let urgent = first.join().expect("page server thread") + second.join().expect("page server thread");
+    let urgent =
+        first.join().expect("page server thread") + second.join().expect("page server thread");
     assert!(urgent > 0, "expected at least one urgent request");
 }
 
-/// No child is ever completely filled, so each would keep its userfaultfd open unless the pager detects its
-/// exit.
+/// No child is ever completely filled, so each would keep its userfaultfd open unless the pager
+/// detects its exit.
 #[test]
 fn exited_children_release_their_descriptors() {
     let (mut subject, store, source) = start_with_half_missing("ended");
     limit_descriptors(64);
-    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    let mut pager =
+        Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     let line = connect(&pager);
     let server = thread::spawn(move || {
         while let Some(want) = retry_would_block(|| line.recv_request()) {
@@ -208,7 +229,9 @@ fn lost_memory_never_reads_as_zeros() {
     let line = connect(&pager);
     subject.go();
     retry_would_block(|| line.send_response(PageResponse::Lost { reason: "node-1 is lost" }));
-    let PagerReport::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
+    let PagerReport::Failed { message } = next(&mut pager) else {
+        panic!("the pager should have failed")
+    };
     assert_eq!(message, "the container's memory is lost: node-1 is lost");
     thread::sleep(Duration::from_millis(200));
     assert_eq!(
@@ -229,20 +252,26 @@ fn pager_exits_when_processes_are_killed() {
     assert!(matches!(next(&mut pager), PagerReport::Filled { .. }));
 }
 
-/// Runs a scenario in which every other page of a large mapping is missing and never arrives. Returns the
-/// pager's final report and its peak RSS in MiB.
+/// Runs a scenario in which every other page of a large mapping is missing and never arrives.
+/// Returns the pager's final report and its peak RSS in MiB.
 fn with_scattered_pages(scenario: &str) -> (PagerReport, i64) {
     use nix::sys::resource::{UsageWho, getrusage};
     let mut subject = Subject::start(scenario);
     let mut store = subject.take_memory();
-    let maps =
-        procfs::process::Process::new(subject.pids[0]).and_then(|process| process.maps()).expect("maps");
+    let maps = procfs::process::Process::new(subject.pids[0])
+        .and_then(|process| process.maps())
+        .expect("maps");
     let is_large = |(start, end): &(u64, u64)| end - start >= scenarios::UNTOUCHED_BYTES as u64;
     let (start, end) = maps.iter().map(|map| map.address).find(is_large).expect("a large mapping");
     // The kernel may have merged the mapping with its neighbors.
-    let pages = (start + (8 << 20)..end - (8 << 20)).step_by(2 * 4096).map(|page| Span::new(page, page + 1));
-    store.mark_missing(subject.pids[0].cast_unsigned(), &pages.collect()).expect("mark pages as missing");
-    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    let pages = (start + (8 << 20)..end - (8 << 20))
+        .step_by(2 * 4096)
+        .map(|page| Span::new(page, page + 1));
+    store
+        .mark_missing(subject.pids[0].cast_unsigned(), &pages.collect())
+        .expect("mark pages as missing");
+    let mut pager =
+        Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     assert_eq!(next(&mut pager), PagerReport::Ready);
     subject.go();
     let report = next(&mut pager);
@@ -254,7 +283,10 @@ fn with_scattered_pages(scenario: &str) -> (PagerReport, i64) {
 fn forks_share_the_list_of_missing_pages() {
     let (report, peak_mib) = with_scattered_pages("idle children");
     eprintln!("the pager's peak RSS was {peak_mib} MiB");
-    assert!(matches!(report, PagerReport::Filled { .. }) && (1..64).contains(&peak_mib), "{report:?}");
+    assert!(
+        matches!(report, PagerReport::Filled { .. }) && (1..64).contains(&peak_mib),
+        "{report:?}"
+    );
 }
 
 #[test]

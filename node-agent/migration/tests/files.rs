@@ -1,5 +1,5 @@
-//! Round-trip tests of directory tree transfer. Needs root, for ownership, device nodes and `trusted.*`
-//! attributes.
+//! Round-trip tests of directory tree transfer. Needs root, for ownership, device nodes and
+//! `trusted.*` attributes.
 
 #![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -13,9 +13,10 @@ use std::time::{Duration, SystemTime};
 
 use dray_migration::files::{FileRoundStats, TreeReceiver, TreeSendError, TreeSender, TreeState};
 use proptest::prelude::*;
-use rustix::fs::{CWD, FileType, Mode, OFlags, XattrFlags, lsetxattr, makedev, mkdirat, mknodat, openat};
+use rustix::fs::{
+    CWD, FileType, Mode, OFlags, XattrFlags, lsetxattr, makedev, mkdirat, mknodat, openat,
+};
 use tempfile::TempDir;
-
 use tree::assert_same;
 
 mod tree;
@@ -81,7 +82,11 @@ fn preserves_all_file_types() {
     lchown(at("symlink"), Some(7), Some(8)).unwrap();
     fs::write(at("empty"), b"").unwrap();
     fs::write(at("capable"), b"#!").unwrap();
-    set_attribute(&at("capable"), "security.capability", b"\x01\0\0\x02\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0");
+    set_attribute(
+        &at("capable"),
+        "security.capability",
+        b"\x01\0\0\x02\0\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0",
+    );
     set_attribute(&at("capable"), "user.comment", b"\0\xff");
     fs::write(at("name \u{1F980}\n\\"), b"odd").unwrap();
     round_trip(tree.path());
@@ -138,7 +143,9 @@ fn rejects_nested_mount() {
     let tree = TempDir::new().unwrap();
     let _mounted = Mounted::at(tree.path().join("mounted"));
     let error = send_all(tree.path(), std::io::sink());
-    assert!(matches!(error, Err(TreeSendError::OtherFileSystem { path }) if path == Path::new("mounted")));
+    assert!(
+        matches!(error, Err(TreeSendError::OtherFileSystem { path }) if path == Path::new("mounted"))
+    );
 }
 
 /// The total size of three such files overflows a `u64`.
@@ -211,8 +218,9 @@ struct Leaf {
 fn leaf() -> impl Strategy<Value = Leaf> {
     let path = prop::collection::vec(0..4_u8, 1..5);
     let length = prop::option::of(0..700_000_usize);
-    (path, length, 0..0o10000_u32, 0..65536_u32, 0..1_u64 << 33)
-        .prop_map(|(path, length, mode, owner, seconds)| Leaf { path, length, mode, owner, seconds })
+    (path, length, 0..0o10000_u32, 0..65536_u32, 0..1_u64 << 33).prop_map(
+        |(path, length, mode, owner, seconds)| Leaf { path, length, mode, owner, seconds },
+    )
 }
 
 fn create_leaf(root: &Path, leaf: &Leaf) {

@@ -1,5 +1,5 @@
-//! Benchmarks the CPU time of file transfer rounds, which is largely independent of other load on the host.
-//! Run with `--run-ignored all --no-capture` to see the results.
+//! Benchmarks the CPU time of file transfer rounds, which is largely independent of other load on
+//! the host. Run with `--run-ignored all --no-capture` to see the results.
 
 #![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -81,7 +81,10 @@ fn modify_file(path: &Path, number: usize, value: u8) {
 fn measure(files: usize, bytes: usize, changed: &[usize]) {
     let tree = TempDir::new_in("/var/tmp").unwrap();
     create_files(tree.path(), files, bytes);
-    println!("{files} files of {bytes} bytes, {} changed by 8 KiB before each later round", changed.len());
+    println!(
+        "{files} files of {bytes} bytes, {} changed by 8 KiB before each later round",
+        changed.len()
+    );
     let mut pair = Pair::of(tree.path());
     let first = pair.round("first", TreeState::Live);
     assert_eq!(first.data_bytes, (files * bytes) as u64);

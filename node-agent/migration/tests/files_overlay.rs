@@ -1,5 +1,5 @@
-//! Checks that writes through `MAP_SHARED` mappings of overlayfs files are transferred, although they don't
-//! update timestamps. Needs root.
+//! Checks that writes through `MAP_SHARED` mappings of overlayfs files are transferred, although
+//! they don't update timestamps. Needs root.
 
 #![expect(unreachable_pub, reason = "the modules of tests are shared")]
 #![expect(dead_code, reason = "this binary doesn't use all of them")]
@@ -12,11 +12,10 @@ use std::thread;
 use std::time::Duration;
 
 use dray_migration::files::{TreeReceiver, TreeSender, TreeState};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use tempfile::TempDir;
-
 use mapping::Mapping;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use program::{TestProcess, print_line, role};
+use tempfile::TempDir;
 
 mod mapping;
 mod program;
@@ -36,7 +35,8 @@ fn program() {
 fn map() {
     fs::hard_link("/data/lower", "/data/link").unwrap();
     fs::write("/data/upper", vec![1; 50_000]).unwrap();
-    let mut mappings = ["/data/lower", "/data/upper"].map(|path| Mapping::new(Path::new(path)).unwrap());
+    let mut mappings =
+        ["/data/lower", "/data/upper"].map(|path| Mapping::new(Path::new(path)).unwrap());
     // The file remains reachable through its hard link.
     fs::remove_file("/data/lower").unwrap();
     let mut poke = |value| mappings.iter_mut().for_each(|mapping| mapping.poke(20_000, value));
@@ -73,7 +73,8 @@ impl Overlay {
         let work = work.display();
         let options = format!("lowerdir={lower}:/usr,upperdir={upper},workdir={work}");
         let none = MsFlags::empty();
-        mount(Some("overlay"), &at("merged"), Some("overlay"), none, Some(options.as_str())).unwrap();
+        mount(Some("overlay"), &at("merged"), Some("overlay"), none, Some(options.as_str()))
+            .unwrap();
         Self { home }
     }
 
@@ -88,8 +89,8 @@ impl Drop for Overlay {
     }
 }
 
-/// Transfers the overlay's upper directory while a process writes to its mappings, and returns whether the
-/// copy is complete. `known` selects whether the sender is given the process's PID.
+/// Transfers the overlay's upper directory while a process writes to its mappings, and returns
+/// whether the copy is complete. `known` selects whether the sender is given the process's PID.
 fn arrives(known: bool) -> bool {
     let overlay = Overlay::new();
     let merged = overlay.at("merged");
@@ -123,7 +124,7 @@ fn mapped_writes_are_transferred() {
 
 #[test]
 fn mapped_writes_are_missed_without_pids() {
-    // Try several times: if the disk is synced at that moment, the next write faults and updates the
-    // timestamps.
+    // Try several times: if the disk is synced at that moment, the next write faults and updates
+    // the timestamps.
     assert!((0..5).any(|_| !arrives(false)));
 }

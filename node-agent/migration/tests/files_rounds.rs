@@ -1,4 +1,5 @@
-//! Checks that a randomly changing tree is identical on the target after the frozen round. Needs root.
+//! Checks that a randomly changing tree is identical on the target after the frozen round. Needs
+//! root.
 
 #![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -14,11 +15,10 @@ use std::time::Duration;
 use dray_migration::files::{
     FileRoundStats, TreeApplyError, TreeReceiver, TreeSendError, TreeSender, TreeState,
 };
+use mutator::Mutator;
 use proptest::prelude::*;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, inotify};
 use tempfile::TempDir;
-
-use mutator::Mutator;
 use tree::assert_same;
 
 mod mapping;
@@ -186,9 +186,11 @@ struct Layer(TempDir);
 impl Layer {
     fn mount() -> Self {
         let dir = TempDir::new_in("/var/tmp").unwrap();
-        let script =
-            "mkfs.ext4 -q -b 4096 -I 256 -O ^64bit $0/image 4G >/dev/null && mount -o loop $0/image $0";
-        assert!(Command::new("sh").args(["-c", script]).arg(dir.path()).status().unwrap().success());
+        let script = "mkfs.ext4 -q -b 4096 -I 256 -O ^64bit $0/image 4G >/dev/null && mount -o \
+                      loop $0/image $0";
+        assert!(
+            Command::new("sh").args(["-c", script]).arg(dir.path()).status().unwrap().success()
+        );
         Self(dir)
     }
 
@@ -277,7 +279,10 @@ fn truncated_stream_poisons_transfer() {
         assert!(matches!(target.apply(stream.as_slice()), Err(TreeApplyError::Poisoned)));
     }
     fs::write(tree.path().join("1"), [7; 5000]).unwrap();
-    assert!(matches!(source.send([0; 99].as_mut_slice(), TreeState::Live, &[]), Err(TreeSendError::Send(_))));
+    assert!(matches!(
+        source.send([0; 99].as_mut_slice(), TreeState::Live, &[]),
+        Err(TreeSendError::Send(_))
+    ));
     assert!(matches!(source.send(Vec::new(), TreeState::Live, &[]), Err(TreeSendError::Poisoned)));
 }
 
@@ -320,7 +325,9 @@ fn rejects_repeated_and_skipped_rounds() {
         let mut target = TreeReceiver::open(copy.path()).unwrap();
         target.apply(rounds[0].as_slice()).unwrap();
         let error = target.apply(rounds[wrong].as_slice()).unwrap_err();
-        assert!(matches!(error, TreeApplyError::Round { expected: 1, found: wrong } if wrong == found));
+        assert!(
+            matches!(error, TreeApplyError::Round { expected: 1, found: wrong } if wrong == found)
+        );
     }
 }
 
@@ -346,7 +353,11 @@ fn rest_of_partly_sent_file_stays_pending() {
     let cut = pair.partial_round(6);
     assert_eq!((cut.data_bytes, cut.skipped), (1 << 20, 1));
     assert_eq!(pair.source.pending().unwrap().send_bytes, (3 << 20) + 1);
-    assert_eq!(pair.source.read_stats().bytes, 0, "partly read files must not count in the read statistics");
+    assert_eq!(
+        pair.source.read_stats().bytes,
+        0,
+        "partly read files must not count in the read statistics"
+    );
     let rest = pair.round(TreeState::Live);
     assert_eq!(rest.data_bytes, (3 << 20) + 1);
     assert_eq!(pair.source.read_stats().bytes, (4 << 20) + 1);
@@ -387,5 +398,8 @@ fn enforces_size_limit() {
     let mut stream = Vec::new();
     pair.source.send(&mut stream, TreeState::Live, &own_pids()).unwrap();
     let error = pair.target.apply(stream.as_slice()).unwrap_err();
-    assert!(matches!(error, TreeApplyError::TooLarge { max_bytes } if max_bytes == 3 << 20), "{error}");
+    assert!(
+        matches!(error, TreeApplyError::TooLarge { max_bytes } if max_bytes == 3 << 20),
+        "{error}"
+    );
 }

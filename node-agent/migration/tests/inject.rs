@@ -51,8 +51,8 @@ fn sleep() {
     });
 }
 
-/// Repeats an integer and vector computation that makes no syscalls, and reports whether each result is
-/// correct.
+/// Repeats an integer and vector computation that makes no syscalls, and reports whether each
+/// result is correct.
 fn spin() {
     let compute = || {
         let mut state = (1_u64, [1.0_f64; 8]);
@@ -93,7 +93,8 @@ fn wait() {
 fn confined() {
     let mut byte = [0];
     print_line("ready");
-    rustix::thread::set_secure_computing_mode(rustix::thread::SecureComputingMode::Strict).expect("seccomp");
+    rustix::thread::set_secure_computing_mode(rustix::thread::SecureComputingMode::Strict)
+        .expect("seccomp");
     let _read = rustix::io::read(io::stdin(), &mut byte);
     let _written = rustix::io::write(io::stdout(), b"> alive\n");
     loop {
@@ -105,7 +106,8 @@ fn confined() {
 fn filtered() {
     let refuse = SeccompAction::Errno(libc::EPERM.unsigned_abs());
     let rules = BTreeMap::from([(libc::SYS_umask, Vec::new())]);
-    let filter = SeccompFilter::new(rules, SeccompAction::Allow, refuse, seccompiler::TargetArch::x86_64);
+    let filter =
+        SeccompFilter::new(rules, SeccompAction::Allow, refuse, seccompiler::TargetArch::x86_64);
     let program: BpfProgram = filter.and_then(BpfProgram::try_from).expect("a filter");
     seccompiler::apply_filter(&program).expect("seccomp");
     // Exec a single-threaded process, because injection uses the main thread.
@@ -116,7 +118,8 @@ fn filtered() {
 /// Starts a syscall injection, and pauses in the middle of it to be killed.
 fn injector() {
     print_line("ready");
-    let pid = io::stdin().lines().next().expect("a line").expect("a pid").parse().expect("a number");
+    let pid =
+        io::stdin().lines().next().expect("a line").expect("a pid").parse().expect("a number");
     let injector = ChildInjector::new(|visit| {
         let parent = getppid();
         let made = new_userfaultfd(visit);
@@ -130,15 +133,16 @@ fn injector() {
 }
 
 fn new_userfaultfd(visit: &mut InjectionSession) -> Result<OwnedFd, InjectError> {
-    let number = visit.syscall(libc::SYS_userfaultfd, [1 | libc::O_CLOEXEC as u64, 0, 0, 0, 0, 0])?;
+    let number =
+        visit.syscall(libc::SYS_userfaultfd, [1 | libc::O_CLOEXEC as u64, 0, 0, 0, 0, 0])?;
     let number = i32::try_from(number).expect("a descriptor");
     let fd = visit.duplicate_fd(number)?;
     visit.close(number)?;
     Ok(fd)
 }
 
-/// Creates a userfaultfd in the tracee as a typical injection does, and returns the result of an injected
-/// `getpid`.
+/// Creates a userfaultfd in the tracee as a typical injection does, and returns the result of an
+/// injected `getpid`.
 fn inject_getpid(visit: &mut InjectionSession) -> Result<u64, InjectError> {
     let fd = new_userfaultfd(visit)?;
     assert!(
@@ -201,10 +205,11 @@ fn injection_bypasses_seccomp() {
 
 #[test]
 fn injects_across_namespaces() {
-    let starter = ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"];
+    let starter =
+        ["unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"];
     let mut program = TestProcess::start_under(&starter, "wait");
-    let children =
-        fs::read_to_string(format!("/proc/{0}/task/{0}/children", program.pid())).expect("children");
+    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", program.pid()))
+        .expect("children");
     assert_eq!(injected_pid(children.trim().parse().expect("a pid")), 1);
     program.expect_line("received 2000");
 }
@@ -243,8 +248,7 @@ fn sigstop_is_deferred_until_after_injection() {
 
 #[test]
 fn no_signal_is_lost() {
-    let script =
-        r#"n=0; trap 'n=$((n+1)); echo "> $n"' USR1; cat <&0 & echo "> ready"; while :; do wait; done"#;
+    let script = r#"n=0; trap 'n=$((n+1)); echo "> $n"' USR1; cat <&0 & echo "> ready"; while :; do wait; done"#;
     let mut program = TestProcess::spawn(Command::new("sh").args(["-c", script]));
     program.expect_line("ready");
     let pid = program.pid();
@@ -264,10 +268,13 @@ fn no_signal_is_lost() {
 #[test]
 fn passes_descriptors_in_both_directions() {
     let mut program = TestProcess::start("confined");
-    let file = File::from(rustix::fs::memfd_create("gift", rustix::fs::MemfdFlags::CLOEXEC).expect("memfd"));
+    let file = File::from(
+        rustix::fs::memfd_create("gift", rustix::fs::MemfdFlags::CLOEXEC).expect("memfd"),
+    );
     let before = fs::read_dir(format!("/proc/{}/fd", program.pid())).expect("fds").count();
-    let mappings =
-        || fs::read_to_string(format!("/proc/{}/maps", program.pid())).expect("maps").lines().count();
+    let mappings = || {
+        fs::read_to_string(format!("/proc/{}/maps", program.pid())).expect("maps").lines().count()
+    };
     let mapped = mappings();
     let fetched = inject_syscalls(program.pid(), |visit| {
         let number = visit.install_fd(file.as_fd())?;
@@ -283,7 +290,11 @@ fn passes_descriptors_in_both_directions() {
     let fetched = fetched.unwrap_or_else(|error| panic!("{error:?}"));
     assert_eq!(fetched.metadata().expect("stat").ino(), file.metadata().expect("stat").ino());
     let after = fs::read_dir(format!("/proc/{}/fd", program.pid())).expect("fds").count();
-    assert_eq!((before, mapped), (after, mappings()), "no descriptor or mapping must be left behind");
+    assert_eq!(
+        (before, mapped),
+        (after, mappings()),
+        "no descriptor or mapping must be left behind"
+    );
     program.send_line("go");
     program.expect_line("alive");
 }
@@ -354,8 +365,12 @@ fn killed_injector_leaves_tracee_intact() {
     let mut injector = TestProcess::start("injector");
     injector.send_line(&program.pid().to_string());
     injector.expect_line("in between");
-    // Expected: stdio, the tracee's pidfd and memory, the channel to the parent, and the fetched descriptor.
-    assert_eq!(fs::read_dir(format!("/proc/{}/fd", child(injector.pid()))).expect("fds").count(), 7);
+    // Expected: stdio, the tracee's pidfd and memory, the channel to the parent, and the fetched
+    // descriptor.
+    assert_eq!(
+        fs::read_dir(format!("/proc/{}/fd", child(injector.pid()))).expect("fds").count(),
+        7
+    );
     drop(injector);
     wait_for_unblocked_signals(program.pid());
     program.send_line("go");
@@ -390,8 +405,8 @@ fn status(pid: i32, field: &str) -> String {
     value.expect("a value").trim().to_owned()
 }
 
-/// A forked child must not allocate, because another thread may have held the allocator's lock during the
-/// fork.
+/// A forked child must not allocate, because another thread may have held the allocator's lock
+/// during the fork.
 #[test]
 fn helper_child_does_not_allocate() {
     let mut program = TestProcess::start("wait");
@@ -419,8 +434,8 @@ fn helper_child_reports_errors() {
     injector.inject(TestProcess::start("wait").pid()).expect("another child");
 }
 
-/// The tracee keeps running until ptrace has stopped it, so its seccomp filters must stay in force until
-/// then.
+/// The tracee keeps running until ptrace has stopped it, so its seccomp filters must stay in force
+/// until then.
 #[test]
 fn seccomp_applies_until_tracee_stops() {
     let program = TestProcess::start("filtered");
@@ -439,12 +454,14 @@ fn blocking_syscall_is_interrupted() {
     program.expect_line("received 2000");
 }
 
-/// Replaces the syscall instruction used for injection, as another thread of a malicious process could.
+/// Replaces the syscall instruction used for injection, as another thread of a malicious process
+/// could.
 #[test]
 fn rejects_tampered_syscall_instruction() {
     // mov $34, %eax; syscall: pause(2).
     assert_tampering_rejected(&[0xb8, 0x22, 0, 0, 0, 0x0f, 0x05]);
-    // int $0x80: the registers are as we set them, but our syscall number means mkdir(2) in the 32-bit ABI.
+    // int $0x80: the registers are as we set them, but our syscall number means mkdir(2) in the
+    // 32-bit ABI.
     if fs::exists("/proc/sys/abi/vsyscall32").expect("/proc") {
         assert_tampering_rejected(&[0xcd, 0x80]);
     }
@@ -454,7 +471,8 @@ fn assert_tampering_rejected(instructions: &[u8]) {
     let mut program = TestProcess::start("wait");
     let maps = fs::read_to_string(format!("/proc/{}/maps", program.pid())).expect("maps");
     let vdso = maps.lines().find(|line| line.ends_with("[vdso]")).expect("a vDSO");
-    let start = u64::from_str_radix(vdso.split('-').next().expect("a start"), 16).expect("an address");
+    let start =
+        u64::from_str_radix(vdso.split('-').next().expect("a start"), 16).expect("an address");
     let called = inject_syscalls(program.pid(), |visit| {
         let mut code = [0; 4096];
         visit.read(start, &mut code)?;
@@ -473,11 +491,12 @@ fn assert_tampering_rejected(instructions: &[u8]) {
 
 #[test]
 fn vfork_child_may_call_exec_before_it_stops() {
-    const SPAWN: &str = "import os; os.mkfifo('fifo'); \
-        os.posix_spawn('/bin/cat', ['cat'], {}, file_actions=[(os.POSIX_SPAWN_OPEN, 0, 'fifo', 0, 0)]); \
-        exit(os.wait()[1])";
+    const SPAWN: &str = "import os; os.mkfifo('fifo'); os.posix_spawn('/bin/cat', ['cat'], {}, \
+                         file_actions=[(os.POSIX_SPAWN_OPEN, 0, 'fifo', 0, 0)]); \
+                         exit(os.wait()[1])";
     let dir = tempfile::tempdir().unwrap();
-    let mut parent = Command::new("/usr/bin/python3").args(["-c", SPAWN]).current_dir(&dir).spawn().unwrap();
+    let mut parent =
+        Command::new("/usr/bin/python3").args(["-c", SPAWN]).current_dir(&dir).spawn().unwrap();
     let wait_for = |path: String, text: &str| {
         let mut reads = (0..3000).map(|_| {
             thread::sleep(Duration::from_millis(10));
@@ -485,7 +504,8 @@ fn vfork_child_may_call_exec_before_it_stops() {
         });
         reads.find(|found| found.contains(text)).expect(&path)
     };
-    let child = wait_for(format!("/proc/{0}/task/{0}/children", parent.id()), " ").trim().parse().unwrap();
+    let child =
+        wait_for(format!("/proc/{0}/task/{0}/children", parent.id()), " ").trim().parse().unwrap();
 
     let mut session = InjectionSession::open(child).unwrap();
     let input = File::create(dir.path().join("fifo")).unwrap();

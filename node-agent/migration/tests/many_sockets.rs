@@ -1,5 +1,5 @@
-//! Inspects a process that has more sockets than our `RLIMIT_NOFILE` allows. A separate binary, because the
-//! test lowers that limit.
+//! Inspects a process that has more sockets than our `RLIMIT_NOFILE` allows. A separate binary,
+//! because the test lowers that limit.
 #![expect(unreachable_pub, reason = "the module is shared by several test binaries")]
 #![expect(dead_code, reason = "this binary doesn't use all of that module")]
 
@@ -15,7 +15,8 @@ use program::{Cgroup, TestProcess, print_line, role};
 #[test]
 fn program() {
     if role().is_some() {
-        let _sockets: Vec<_> = (0..200).map(|_| UdpSocket::bind("127.0.0.1:0").expect("a socket")).collect();
+        let _sockets: Vec<_> =
+            (0..200).map(|_| UdpSocket::bind("127.0.0.1:0").expect("a socket")).collect();
         print_line("ready");
         loop {
             std::thread::park();

@@ -1,9 +1,10 @@
-//! Pager tests with real processes, whose memory is discarded while they wait and then filled by a pager
-//! while they run.
+//! Pager tests with real processes, whose memory is discarded while they wait and then filled by a
+//! pager while they run.
 //!
-//! The *test subject* is this binary, re-executed. It fills memory with known content, signals readiness, and
-//! waits. All its private memory, including stacks and heap, is then copied into a page store and discarded.
-//! With a pager attached, the subject resumes, runs a scenario on its memory, and verifies every byte.
+//! The *test subject* is this binary, re-executed. It fills memory with known content, signals
+//! readiness, and waits. All its private memory, including stacks and heap, is then copied into a
+//! page store and discarded. With a pager attached, the subject resumes, runs a scenario on its
+//! memory, and verifies every byte.
 #![expect(unsafe_code, reason = "the test subject calls mmap, mremap and mprotect directly")]
 
 mod memory;
@@ -28,19 +29,23 @@ fn subject_main() {
     }
 }
 
-/// Discards a subject's memory and runs its scenario with a pager. Returns the number of pages filled and
-/// faults handled.
+/// Discards a subject's memory and runs its scenario with a pager. Returns the number of pages
+/// filled and faults handled.
 fn run_with_pager(scenario: &str) -> (u64, u64) {
     let mut subject = Subject::start(scenario);
     let store = subject.take_memory();
     let bytes = store.bytes();
-    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    let mut pager =
+        Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     assert_eq!(next(&mut pager), PagerReport::Ready);
     subject.go();
     subject.assert_success();
     match next(&mut pager) {
         PagerReport::Filled { pages, faults, ms } => {
-            eprintln!("{scenario}: {pages} of {} pages, {faults} faults, {ms} ms", bytes / PAGE_BYTES);
+            eprintln!(
+                "{scenario}: {pages} of {} pages, {faults} faults, {ms} ms",
+                bytes / PAGE_BYTES
+            );
             (pages, faults)
         }
         other => panic!("{other:?}"),
@@ -108,12 +113,18 @@ fn handles_immediate_exit() {
 fn killed_pager_never_exposes_zeros() {
     let mut subject = Subject::start("touch");
     let store = subject.take_memory();
-    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    let mut pager =
+        Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     assert_eq!(next(&mut pager), PagerReport::Ready);
     let pager_pid = pager_process();
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pager_pid), nix::sys::signal::Signal::SIGKILL)
-        .expect("kill");
-    let PagerReport::Failed { message } = next(&mut pager) else { panic!("the pager should have failed") };
+    nix::sys::signal::kill(
+        nix::unistd::Pid::from_raw(pager_pid),
+        nix::sys::signal::Signal::SIGKILL,
+    )
+    .expect("kill");
+    let PagerReport::Failed { message } = next(&mut pager) else {
+        panic!("the pager should have failed")
+    };
     assert!(message.contains("killed"), "{message}");
     subject.go();
     thread::sleep(Duration::from_millis(300));
@@ -132,7 +143,8 @@ fn pager_process() -> i32 {
         .flat_map(|list| list.split(' ').filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>())
         .collect();
     let is_pager = |pid: &i32| {
-        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == "dray-pager")
+        fs::read_to_string(format!("/proc/{pid}/comm"))
+            .is_ok_and(|name| name.trim() == "dray-pager")
     };
     pids.into_iter().find(is_pager).expect("a pager")
 }
@@ -147,7 +159,8 @@ fn rejects_pages_without_mapping() {
     store
         .set_excluded(pid.cast_unsigned(), [Span { start: 0, end: 1 << 47 }].into_iter().collect())
         .expect("within the range limit");
-    let mut pager = Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
+    let mut pager =
+        Pager::start(store.seal().expect("seal"), subject.pids.clone()).expect("a pager");
     let PagerReport::Failed { message } = next(&mut pager) else {
         panic!("the pager should reject the unmapped page")
     };

@@ -1,5 +1,5 @@
-//! Checks that preflight's blockers agree with CRIU: a real container holds each resource, and is then
-//! dumped. Needs root, CRIU, `bash`, `unshare`, `nsenter` and `ip`.
+//! Checks that preflight's blockers agree with CRIU: a real container holds each resource, and is
+//! then dumped. Needs root, CRIU, `bash`, `unshare`, `nsenter` and `ip`.
 
 #![expect(unreachable_pub, reason = "the fixture is a module of several test binaries")]
 #![expect(dead_code, reason = "this binary doesn't use all of the fixture")]
@@ -25,13 +25,16 @@ fn workload() {
     workload::run_if_asked();
 }
 
-/// Starts a container that holds the resource `what`. Returns preflight's blockers and the result of a dump.
+/// Starts a container that holds the resource `what`. Returns preflight's blockers and the result
+/// of a dump.
 fn inspect_and_dump(what: &str, prepare: &dyn Fn(&Path)) -> (Vec<String>, Result<(), String>) {
     let container = Container::holding(what, prepare);
-    let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
+    let report =
+        inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
     let blockers = report.blockers.iter().map(ToString::to_string).collect();
-    let dumped = PreparedDump::start(&criu(), &container.dump_spec(), &[])
-        .and_then(|prepared| prepared.freeze()?.dump(&ExcludedMemory::new())?.finish(PostDumpAction::Keep));
+    let dumped = PreparedDump::start(&criu(), &container.dump_spec(), &[]).and_then(|prepared| {
+        prepared.freeze()?.dump(&ExcludedMemory::new())?.finish(PostDumpAction::Keep)
+    });
     (blockers, dumped.map_err(|error| fixture::chain(&error)))
 }
 
@@ -48,11 +51,12 @@ fn assert_blocked(what: &str, expected: &str, prepare: &dyn Fn(&Path)) {
 
 fn nothing(_data: &Path) {}
 
-/// Asserts that preflight reports no blocker for the resource `what`, and that the container survives a dump
-/// and restore.
+/// Asserts that preflight reports no blocker for the resource `what`, and that the container
+/// survives a dump and restore.
 fn assert_migratable(what: &str) {
     let mut container = Container::holding(what, &nothing);
-    let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
+    let report =
+        inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
     assert_eq!(report.blockers, [], "{what}");
     assert_survives_restore(what, &mut container);
 }
@@ -72,15 +76,19 @@ fn dump_and_restore(what: &str, container: &mut Container) -> Result<(), String>
 
 #[test]
 fn supported_resources_are_not_blockers() {
-    ["inotify", "fanotify", "unix", "unix-half", "seqpacket"].into_iter().for_each(assert_migratable);
+    ["inotify", "fanotify", "unix", "unix-half", "seqpacket"]
+        .into_iter()
+        .for_each(assert_migratable);
     ["deleted", "mount-namespace", "bits32", "locks"].into_iter().for_each(assert_migratable);
 }
 
 #[test]
 fn unsupported_kernel_objects_are_blockers() {
-    for (what, expected) in
-        [("io_uring", "type io_uring"), ("userfaultfd", "type userfaultfd"), ("mptcp", "protocol 262")]
-    {
+    for (what, expected) in [
+        ("io_uring", "type io_uring"),
+        ("userfaultfd", "type userfaultfd"),
+        ("mptcp", "protocol 262"),
+    ] {
         assert_blocked(what, expected, &nothing);
     }
     if perf_events_allowed() {
@@ -96,8 +104,8 @@ fn eventfd_semaphore_is_a_blocker() {
     let what = "semaphore";
     let mut container = Container::holding(what, &nothing);
     let named = |container: &Container| {
-        let report =
-            inspect(container.init, &container.freezer(), &[workload::DATA.into()]).expect("a report");
+        let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()])
+            .expect("a report");
         report.blockers.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
     let blockers = named(&container);
@@ -118,10 +126,12 @@ fn unaccepted_unix_client_does_not_become_root() {
     assert!(undone.contains("a client that waits to be accepted"), "{undone}");
 }
 
-/// Whether fdinfo shows an eventfd's semaphore mode, which it does since Linux 6.5 (`fs/eventfd.c`).
+/// Whether fdinfo shows an eventfd's semaphore mode, which it does since Linux 6.5
+/// (`fs/eventfd.c`).
 fn kernel_reports_eventfd_semaphore() -> bool {
     let semaphore = fixture::holding::semaphore().expect("an eventfd");
-    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", semaphore.as_raw_fd())).expect("fdinfo");
+    let info =
+        fs::read_to_string(format!("/proc/self/fdinfo/{}", semaphore.as_raw_fd())).expect("fdinfo");
     info.contains("eventfd-semaphore")
 }
 
@@ -152,7 +162,8 @@ fn huge_deleted_file_is_a_blocker_unless_it_is_in_memory() {
     };
     let blockers = |prepare: &dyn Fn(&Path)| {
         let container = Container::holding("huge", prepare);
-        let report = inspect(container.init, &container.freezer(), &[workload::DATA.into()]).unwrap();
+        let report =
+            inspect(container.init, &container.freezer(), &[workload::DATA.into()]).unwrap();
         report.blockers.iter().map(ToString::to_string).collect::<String>()
     };
     assert!(blockers(&ramfs).contains("the deleted file /data/big of 269484032 bytes"));
@@ -202,6 +213,10 @@ fn locks_held_by_the_host_are_blockers() {
         std::mem::forget(file);
     };
     let (blockers, _) = inspect_and_dump("locked", &locked);
-    let expected = format!("has /data/locked open, which is locked by host process {}", std::process::id());
-    assert!(blockers.len() == 1 && blockers[0].contains(&expected), "{blockers:?}, expected {expected:?}");
+    let expected =
+        format!("has /data/locked open, which is locked by host process {}", std::process::id());
+    assert!(
+        blockers.len() == 1 && blockers[0].contains(&expected),
+        "{blockers:?}, expected {expected:?}"
+    );
 }

@@ -1,17 +1,18 @@
 //! The HTTP client for one container image registry: URLs, authentication and retries.
 
-use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use reqwest::{Method, Proxy, RequestBuilder, Response, StatusCode, Url};
 
 use crate::error::RegistryError;
+use crate::http::{RESPONSE_TIMEOUT, body, check_status, with_timeout};
 use crate::login::{AuthChallenge, Login, RequestAuth};
 use crate::redirect::RedirectingClient;
 use crate::{retry, tls};
 
-/// Docker Hub's host name in image references. Its registry and search APIs are served by other hosts.
+/// Docker Hub's host name in image references. Its registry and search APIs are served by other
+/// hosts.
 pub(crate) const DOCKER_HUB: &str = "docker.io";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,7 +41,8 @@ pub struct RegistryClient {
     settings: RegistrySettings,
     http: RedirectingClient,
     base: Url,
-    /// The scope requested for the registry's bearer tokens, such as `repository:library/redis:pull`.
+    /// The scope requested for the registry's bearer tokens, such as
+    /// `repository:library/redis:pull`.
     scope: String,
     auth: Mutex<RequestAuth>,
     notify: RetryNotifier,
@@ -53,15 +55,21 @@ pub struct Repository {
 }
 
 impl RegistryClient {
-    /// Validates the settings and creates a registry client. Doesn't connect until the first request.
-    pub fn new(settings: RegistrySettings, notify: RetryNotifier) -> Result<RegistryClient, RegistryError> {
+    /// Validates the settings and creates a registry client. Doesn't connect until the first
+    /// request.
+    pub fn new(
+        settings: RegistrySettings,
+        notify: RetryNotifier,
+    ) -> Result<RegistryClient, RegistryError> {
         let scheme = if settings.plain_http { "http" } else { "https" };
-        let host = if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
+        let host =
+            if settings.host == DOCKER_HUB { "registry-1.docker.io" } else { &settings.host };
         let base = Url::parse(&format!("{scheme}://{host}/v2/"));
-        let base = base
-            .map_err(|error| RegistryError::Settings(format!("invalid registry host {host:?}: {error}")))?;
-        // Signature keys are looked up by the literal host, so an alias such as `:0443` must not reach the
-        // same registry.
+        let base = base.map_err(|error| {
+            RegistryError::Settings(format!("invalid registry host {host:?}: {error}"))
+        })?;
+        // Signature keys are looked up by the literal host, so an alias such as `:0443` must not
+        // reach the same registry.
         let with_port = format!(
             "{}:{}",
             base.host_str().unwrap_or_default(),
@@ -81,12 +89,16 @@ impl RegistryClient {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         if !settings.proxy.is_empty() {
-            let unusable = |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
+            let unusable =
+                |_| RegistryError::Settings("invalid proxy URL: expected http://HOST:PORT".into());
             http = http.proxy(Proxy::all(&settings.proxy).map_err(unusable)?);
         }
         let scope = String::new();
         let auth = Mutex::new(RequestAuth::Anonymous);
-        let http = RedirectingClient { inner: http.build()?, default_port_only: settings.default_port_only };
+        let http = RedirectingClient {
+            inner: http.build()?,
+            default_port_only: settings.default_port_only,
+        };
         Ok(RegistryClient { settings, http, base, scope, auth, notify })
     }
 
@@ -124,12 +136,17 @@ impl RegistryClient {
 
     /// Fetches a small document from the registry, with retries.
     pub(crate) async fn read(&self, url: Url) -> Result<Vec<u8>, RegistryError> {
-        self.with_retries(|| async { body(self.send(Method::GET, &url, |request| request).await?).await })
-            .await
+        self.with_retries(|| async {
+            body(self.send(Method::GET, &url, |request| request).await?).await
+        })
+        .await
     }
 
     /// Runs `attempt` until it succeeds or the retry policy gives up.
-    pub(crate) async fn with_retries<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, RegistryError>
+    pub(crate) async fn with_retries<T, F>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, RegistryError>
     where
         F: Future<Output = Result<T, RegistryError>>,
     {
@@ -142,8 +159,8 @@ impl RegistryClient {
         }
     }
 
-    /// Counts a failed registry request and sleeps until the next attempt. Returns the error if it should not
-    /// be retried.
+    /// Counts a failed registry request and sleeps until the next attempt. Returns the error if it
+    /// should not be retried.
     pub(crate) async fn back_off(
         &self,
         error: RegistryError,
@@ -156,8 +173,9 @@ impl RegistryClient {
         Ok(())
     }
 
-    /// Sends a request, and resends it with credentials if the registry responds with an authentication
-    /// challenge. `complete` adds the headers, the body and, for a large body, a timeout.
+    /// Sends a request, and resends it with credentials if the registry responds with an
+    /// authentication challenge. `complete` adds the headers, the body and, for a large body, a
+    /// timeout.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -167,9 +185,10 @@ impl RegistryClient {
         let request = || complete(self.http.inner.request(method.clone(), url.clone()));
         let response = self.send_once(url, request()).await?;
         // Never send credentials to a host that the registry redirected to.
-        let needs_auth =
-            response.status() == StatusCode::UNAUTHORIZED && self.is_registry_origin(response.url());
-        let Some(challenge) = AuthChallenge::from_response(&response, &self.scope).filter(|_| needs_auth)
+        let needs_auth = response.status() == StatusCode::UNAUTHORIZED
+            && self.is_registry_origin(response.url());
+        let Some(challenge) =
+            AuthChallenge::from_response(&response, &self.scope).filter(|_| needs_auth)
         else {
             return check_status(response).await;
         };
@@ -178,14 +197,20 @@ impl RegistryClient {
         check_status(self.send_once(url, request()).await?).await
     }
 
-    async fn send_once(&self, url: &Url, request: RequestBuilder) -> Result<Response, RegistryError> {
+    async fn send_once(
+        &self,
+        url: &Url,
+        request: RequestBuilder,
+    ) -> Result<Response, RegistryError> {
         let auth = if self.is_registry_origin(url) { self.auth() } else { RequestAuth::Anonymous };
         let request = auth.add_to(request).build()?;
-        let response =
-            with_timeout(request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT), self.http.follow(request))
-                .await?;
-        // The registry itself authorized the request, so a presigned URL may have expired. A retry gets a new
-        // one.
+        let response = with_timeout(
+            request.timeout().copied().unwrap_or(RESPONSE_TIMEOUT),
+            self.http.follow(request),
+        )
+        .await?;
+        // The registry itself authorized the request, so a presigned URL may have expired. A retry
+        // gets a new one.
         if response.status() == StatusCode::FORBIDDEN && !self.is_registry_origin(response.url()) {
             let store = response.url().host_str().unwrap_or_default();
             return Err(RegistryError::Interrupted(format!(

@@ -1,5 +1,5 @@
-//! Errors of requests to a container image registry, which quote the registry's own message where there is
-//! one.
+//! Errors of requests to a container image registry, which quote the registry's own message where
+//! there is one.
 
 use std::error::Error;
 use std::time::Duration;
@@ -51,7 +51,8 @@ pub enum RegistryError {
     /// A manifest or blob doesn't match its expected digest.
     #[error("digest mismatch: the registry sent {actual}, expected {expected}")]
     Mismatch { expected: Digest, actual: Digest },
-    /// The container image has no signature from a trusted key. Holds the number of other signatures found.
+    /// The container image has no signature from a trusted key. Holds the number of other
+    /// signatures found.
     #[error("the image isn't signed by a trusted key (other signatures: {0})")]
     Unsigned(usize),
 }
@@ -79,7 +80,9 @@ impl From<reqwest::Error> for RegistryError {
         let error = error.without_url();
         let cause = root_cause(&error);
         match cause.downcast_ref() {
-            Some(rustls::Error::InvalidCertificate(why)) => Self::Untrusted(describe_certificate_error(why)),
+            Some(rustls::Error::InvalidCertificate(why)) => {
+                Self::Untrusted(describe_certificate_error(why))
+            }
             Some(rustls::Error::InvalidMessage(_)) if error.is_connect() => Self::NotTls,
             _ if error.is_connect() => Self::Unreachable(cause.to_string()),
             _ if error.is_builder() || error.is_redirect() => Self::Malformed(cause.to_string()),
@@ -111,13 +114,21 @@ fn root_cause<'e>(error: &'e (dyn Error + 'static)) -> &'e (dyn Error + 'static)
     }
 }
 
-/// Formats a response's error messages and status. The messages are quoted and escaped, so they can't inject
-/// terminal control sequences.
+/// Formats a response's error messages and status. The messages are quoted and escaped, so they
+/// can't inject terminal control sequences.
 fn response_message(status: StatusCode, body: &[u8]) -> String {
     let json: Value = serde_json::from_slice(body).unwrap_or_default();
     let errors = json["errors"].as_array().into_iter().flatten();
     let messages: Vec<_> = errors.filter_map(|error| error["message"].as_str()).collect();
-    let text = if messages.is_empty() { String::from_utf8_lossy(body).into() } else { messages.join("; ") };
+    let text = if messages.is_empty() {
+        String::from_utf8_lossy(body).into()
+    } else {
+        messages.join("; ")
+    };
     let text: String = text.trim().chars().take(MAX_MESSAGE_CHARS).collect();
-    if text.is_empty() || text.starts_with('<') { status.to_string() } else { format!("{text:?} ({status})") }
+    if text.is_empty() || text.starts_with('<') {
+        status.to_string()
+    } else {
+        format!("{text:?} ({status})")
+    }
 }

@@ -1,12 +1,14 @@
 //! Reads HTTP responses, with limits on their time and size.
-use crate::error::RegistryError;
-use crate::retry;
-use dray_image::MAX_DOCUMENT_BYTES;
-use reqwest::Response;
 use std::time::{Duration, SystemTime};
 
-/// Timeout for a registry to start responding. Generous, because a mirror may first have to query its
-/// upstream.
+use dray_image::MAX_DOCUMENT_BYTES;
+use reqwest::Response;
+
+use crate::error::RegistryError;
+use crate::retry;
+
+/// Timeout for a registry to start responding. Generous, because a mirror may first have to query
+/// its upstream.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a response body into memory. Fails if it exceeds `MAX_DOCUMENT_BYTES`.
@@ -29,7 +31,8 @@ pub(crate) async fn check_status(response: Response) -> Result<Response, Registr
     if status.is_success() {
         return Ok(response);
     }
-    let wait = header(&response, "retry-after").and_then(|text| retry::retry_after(text, SystemTime::now()));
+    let wait = header(&response, "retry-after")
+        .and_then(|text| retry::retry_after(text, SystemTime::now()));
     Err(RegistryError::from_response(status, &body(response).await.unwrap_or_default(), wait))
 }
 
@@ -37,7 +40,10 @@ pub(crate) async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, impl Into<RegistryError>>>,
 ) -> Result<T, RegistryError> {
-    tokio::time::timeout(limit, work).await.map_err(|_| RegistryError::timed_out(limit))?.map_err(Into::into)
+    tokio::time::timeout(limit, work)
+        .await
+        .map_err(|_| RegistryError::timed_out(limit))?
+        .map_err(Into::into)
 }
 
 /// Timeout between two chunks of a response body.

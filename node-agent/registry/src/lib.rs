@@ -1,11 +1,12 @@
 //! A registry client that implements the OCI distribution specification.
 //!
-//! This crate handles authentication, retries, manifests, resumable downloads, uploads, search and cosign
-//! signatures. It never writes files, sends credentials to another registry, or includes credentials in an
-//! error. Layers are verified by the store (`dray-image`), which also receives them from other nodes.
+//! This crate handles authentication, retries, manifests, resumable downloads, uploads, search and
+//! cosign signatures. It never writes files, sends credentials to another registry, or includes
+//! credentials in an error. Layers are verified by the store (`dray-image`), which also receives
+//! them from other nodes.
 //!
-//! The `oci-client` crate isn't used because its errors omit response headers, so `Retry-After` couldn't be
-//! honored.
+//! The `oci-client` crate isn't used because its errors omit response headers, so `Retry-After`
+//! couldn't be honored.
 
 mod client;
 mod error;

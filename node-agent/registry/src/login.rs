@@ -1,5 +1,5 @@
-//! Registry authentication: responds to a challenge with Basic credentials or with a bearer token from a
-//! token server.
+//! Registry authentication: responds to a challenge with Basic credentials or with a bearer token
+//! from a token server.
 
 use reqwest::header::WWW_AUTHENTICATE;
 use reqwest::{RequestBuilder, Response, Url};
@@ -44,34 +44,41 @@ impl RequestAuth {
 }
 
 impl AuthChallenge {
-    /// Parses the `WWW-Authenticate` challenge of a registry's response. The token URL requests `scope` plus
-    /// any scopes that the challenge names.
+    /// Parses the `WWW-Authenticate` challenge of a registry's response. The token URL requests
+    /// `scope` plus any scopes that the challenge names.
     pub(crate) fn from_response(response: &Response, scope: &str) -> Option<AuthChallenge> {
         let headers = response.headers().get_all(WWW_AUTHENTICATE);
-        let all = headers.iter().filter_map(|header| AuthChallenge::parse(header.to_str().ok()?, scope));
+        let all =
+            headers.iter().filter_map(|header| AuthChallenge::parse(header.to_str().ok()?, scope));
         // Prefer bearer tokens, which are also issued to anonymous clients.
         all.min_by_key(|challenge| *challenge == AuthChallenge::Basic)
     }
 
     fn parse(header: &str, scope: &str) -> Option<AuthChallenge> {
         let challenges = http_auth::parse_challenges(header).ok()?;
-        let find = |scheme| challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme));
-        let Some(bearer) = find("bearer") else { return find("basic").map(|_| AuthChallenge::Basic) };
+        let find = |scheme| {
+            challenges.iter().find(|challenge| challenge.scheme.eq_ignore_ascii_case(scheme))
+        };
+        let Some(bearer) = find("bearer") else {
+            return find("basic").map(|_| AuthChallenge::Basic);
+        };
         let value = |wanted| {
             let found = bearer.params.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted));
             found.map(|(_, value)| value.to_unescaped())
         };
         let mut url = Url::parse(&value("realm")?).ok()?;
         let named = value("scope").unwrap_or_default();
-        let scopes = scope.split_whitespace().chain(named.split_whitespace().filter(|named| *named != scope));
+        let scopes = scope
+            .split_whitespace()
+            .chain(named.split_whitespace().filter(|named| *named != scope));
         url.query_pairs_mut()
             .extend_pairs(value("service").map(|service| ("service", service)))
             .extend_pairs(scopes.map(|scope| ("scope", scope)));
         Some(AuthChallenge::Bearer(url))
     }
 
-    /// Obtains the authorization that a registry's `WWW-Authenticate` challenge requires. Even public images
-    /// need a token, which is issued anonymously.
+    /// Obtains the authorization that a registry's `WWW-Authenticate` challenge requires. Even
+    /// public images need a token, which is issued anonymously.
     pub(crate) async fn authenticate(
         self,
         http: &RedirectingClient,
@@ -79,17 +86,19 @@ impl AuthChallenge {
     ) -> Result<RequestAuth, RegistryError> {
         let password = login.cloned().map_or(RequestAuth::Anonymous, RequestAuth::Basic);
         let AuthChallenge::Bearer(url) = self else { return Ok(password) };
-        let token_response =
-            with_timeout(RESPONSE_TIMEOUT, http.follow(password.add_to(http.inner.get(url)).build()?))
-                .await?;
+        let token_response = with_timeout(
+            RESPONSE_TIMEOUT,
+            http.follow(password.add_to(http.inner.get(url)).build()?),
+        )
+        .await?;
         let token_response: Value =
             serde_json::from_slice(&body(check_status(token_response).await?).await?)?;
         let token = ["token", "access_token"]
             .iter()
             .filter_map(|key| token_response[key].as_str())
             .find(|t| !t.is_empty());
-        let token =
-            token.ok_or_else(|| RegistryError::Malformed("the token server returned no token".into()))?;
+        let token = token
+            .ok_or_else(|| RegistryError::Malformed("the token server returned no token".into()))?;
         Ok(RequestAuth::Bearer(token.to_owned()))
     }
 }

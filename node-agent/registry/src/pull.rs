@@ -1,5 +1,5 @@
-//! Pulls container image manifests and blobs from a registry. An interrupted blob download resumes at the
-//! byte where it stopped.
+//! Pulls container image manifests and blobs from a registry. An interrupted blob download resumes
+//! at the byte where it stopped.
 
 use bytes::{Buf, Bytes};
 use dray_image::{Blob, Digest, ManifestOrIndex};
@@ -11,8 +11,10 @@ use crate::client::Repository;
 use crate::error::RegistryError;
 use crate::http::{BODY_IDLE_TIMEOUT, body, header, with_timeout};
 
-const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
-    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
+const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
+                              application/vnd.oci.image.manifest.v1+json, \
+                              application/vnd.docker.distribution.manifest.list.v2+json, \
+                              application/vnd.docker.distribution.manifest.v2+json";
 
 /// A manifest or index as fetched from a registry, in raw and parsed form.
 #[derive(Debug, Clone)]
@@ -34,12 +36,17 @@ struct Download<'r> {
 }
 
 impl Repository {
-    /// Fetches an image manifest or index from the registry by tag or digest. When fetched by digest, the
-    /// content is verified.
+    /// Fetches an image manifest or index from the registry by tag or digest. When fetched by
+    /// digest, the content is verified.
     pub async fn manifest(&self, tag_or_digest: &str) -> Result<FetchedManifest, RegistryError> {
         let path = format!("manifests/{tag_or_digest}");
-        let bytes = self.fetch_verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
-        Ok(FetchedManifest { digest: Digest::of(&bytes), manifest: serde_json::from_slice(&bytes)?, bytes })
+        let bytes =
+            self.fetch_verified(&path, MANIFEST_TYPES, tag_or_digest.parse().ok().as_ref()).await?;
+        Ok(FetchedManifest {
+            digest: Digest::of(&bytes),
+            manifest: serde_json::from_slice(&bytes)?,
+            bytes,
+        })
     }
 
     /// Fetches a small blob into memory and verifies its digest.
@@ -64,19 +71,25 @@ impl Repository {
     ) -> Result<Vec<u8>, RegistryError> {
         let url = self.url(path)?;
         let attempt = || async {
-            let response =
-                self.registry.send(Method::GET, &url, |request| request.header(ACCEPT, accept)).await?;
+            let response = self
+                .registry
+                .send(Method::GET, &url, |request| request.header(ACCEPT, accept))
+                .await?;
             if header(&response, "content-type")
                 .is_some_and(|format| format.contains("distribution.manifest.v1+"))
             {
-                let why = "the image uses Docker's obsolete schema 1 format; convert it with `skopeo copy --format oci`";
+                let why = "the image uses Docker's obsolete schema 1 format; convert it with \
+                           `skopeo copy --format oci`";
                 return Err(RegistryError::Malformed(why.into()));
             }
-            let promised = header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
+            let promised =
+                header(&response, "docker-content-digest").and_then(|text| text.parse().ok());
             let bytes = body(response).await?;
             let actual = Digest::of(&bytes);
             match expected.cloned().or(promised) {
-                Some(expected) if expected != actual => Err(RegistryError::Mismatch { expected, actual }),
+                Some(expected) if expected != actual => {
+                    Err(RegistryError::Mismatch { expected, actual })
+                }
                 Some(_) | None => Ok(bytes),
             }
         };
@@ -85,7 +98,8 @@ impl Repository {
 }
 
 impl Download<'_> {
-    /// Returns the next chunk of the blob. The retry count resets whenever the download makes progress.
+    /// Returns the next chunk of the blob. The retry count resets whenever the download makes
+    /// progress.
     async fn next(mut self) -> Result<Option<(Bytes, Self)>, RegistryError> {
         let mut failures = 0;
         while self.offset < self.blob.size {
@@ -104,12 +118,16 @@ impl Download<'_> {
             None => self.open().await?,
         };
         let ended = || {
-            RegistryError::Interrupted(format!("blob truncated after {position} of {} bytes", self.blob.size))
+            RegistryError::Interrupted(format!(
+                "blob truncated after {position} of {} bytes",
+                self.blob.size
+            ))
         };
-        let mut chunk = with_timeout(BODY_IDLE_TIMEOUT, response.chunk()).await?.ok_or_else(ended)?;
+        let mut chunk =
+            with_timeout(BODY_IDLE_TIMEOUT, response.chunk()).await?.ok_or_else(ended)?;
         self.response = Some((response, position + chunk.len() as u64));
-        // A registry without range support resends the blob from the start, so skip what was already
-        // delivered.
+        // A registry without range support resends the blob from the start, so skip what was
+        // already delivered.
         let known = usize::try_from(self.offset - position).unwrap_or(usize::MAX);
         chunk.advance(known.min(chunk.len()));
         self.offset += chunk.len() as u64;
@@ -123,7 +141,8 @@ impl Download<'_> {
             offset => request.header(RANGE, format!("bytes={offset}-")),
         };
         let response = self.repository.registry.send(Method::GET, &url, rest).await?;
-        let position = if response.status() == StatusCode::PARTIAL_CONTENT { self.offset } else { 0 };
+        let position =
+            if response.status() == StatusCode::PARTIAL_CONTENT { self.offset } else { 0 };
         Ok((response, position))
     }
 }

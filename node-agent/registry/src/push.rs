@@ -19,8 +19,8 @@ const CHUNK_BYTES: usize = 256 << 10;
 const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 20_000;
 
 impl Repository {
-    /// Uploads a blob from a file, unless the registry already has it. `sent` is called with the number of
-    /// bytes sent so far.
+    /// Uploads a blob from a file, unless the registry already has it. `sent` is called with the
+    /// number of bytes sent so far.
     pub async fn push_blob(
         &self,
         blob: &Blob,
@@ -31,7 +31,9 @@ impl Repository {
             request
                 .header(CONTENT_TYPE, "application/octet-stream")
                 .header(CONTENT_LENGTH, blob.size)
-                .timeout(RESPONSE_TIMEOUT + Duration::from_secs(blob.size / MIN_UPLOAD_BYTES_PER_SECOND))
+                .timeout(
+                    RESPONSE_TIMEOUT + Duration::from_secs(blob.size / MIN_UPLOAD_BYTES_PER_SECOND),
+                )
                 .body(content(file, sent.clone()))
         };
         let attempt = || async {
@@ -46,19 +48,24 @@ impl Repository {
 
     /// Uploads an image manifest under `tag`. Its blobs must already be in the registry.
     pub async fn push_manifest(&self, tag: &str, bytes: &[u8]) -> Result<(), RegistryError> {
-        let format =
-            serde_json::from_slice::<ManifestOrIndex>(bytes)?.media_type.unwrap_or(OCI_MANIFEST.into());
+        let format = serde_json::from_slice::<ManifestOrIndex>(bytes)?
+            .media_type
+            .unwrap_or(OCI_MANIFEST.into());
         let url = self.url(&format!("manifests/{tag}"))?;
-        let complete = |request: RequestBuilder| request.header(CONTENT_TYPE, &format).body(bytes.to_vec());
-        self.registry.with_retries(|| self.registry.send(Method::PUT, &url, &complete)).await.map(drop)
+        let complete =
+            |request: RequestBuilder| request.header(CONTENT_TYPE, &format).body(bytes.to_vec());
+        self.registry
+            .with_retries(|| self.registry.send(Method::PUT, &url, &complete))
+            .await
+            .map(drop)
     }
 
     async fn has(&self, blob: &Blob) -> Result<bool, RegistryError> {
         let url = self.url(&format!("blobs/{}", blob.digest))?;
         match self.registry.send(Method::HEAD, &url, |request| request).await {
             Ok(_) => Ok(true),
-            // A HEAD response has no error message. The upload will be denied too, and its response gives the
-            // reason.
+            // A HEAD response has no error message. The upload will be denied too, and its response
+            // gives the reason.
             Err(RegistryError::NotFound(_) | RegistryError::Denied(_)) => Ok(false),
             Err(error) => Err(error),
         }
@@ -67,10 +74,12 @@ impl Repository {
     /// Starts an upload session and returns the URL to `PUT` the blob to.
     async fn start_upload(&self, blob: &Blob) -> Result<Url, RegistryError> {
         let url = self.url("blobs/uploads/")?;
-        let response =
-            self.registry.send(Method::POST, &url, |request| request.header(CONTENT_LENGTH, 0)).await?;
-        let upload_url =
-            header(&response, "location").and_then(|upload_url| response.url().join(upload_url).ok());
+        let response = self
+            .registry
+            .send(Method::POST, &url, |request| request.header(CONTENT_LENGTH, 0))
+            .await?;
+        let upload_url = header(&response, "location")
+            .and_then(|upload_url| response.url().join(upload_url).ok());
         let mut upload_url = upload_url.ok_or_else(|| {
             RegistryError::Malformed("the upload response has no valid Location header".into())
         })?;
@@ -80,7 +89,8 @@ impl Repository {
 }
 
 fn content(file: &Path, sent: impl Fn(u64) + Send + 'static) -> Body {
-    let chunks = File::open(file.to_owned()).map_ok(|file| ReaderStream::with_capacity(file, CHUNK_BYTES));
+    let chunks =
+        File::open(file.to_owned()).map_ok(|file| ReaderStream::with_capacity(file, CHUNK_BYTES));
     let mut total = 0;
     Body::wrap_stream(chunks.try_flatten_stream().inspect_ok(move |chunk| {
         total += chunk.len() as u64;

@@ -1,5 +1,5 @@
-//! Follows HTTP redirects. reqwest's built-in handling isn't used, because it leaks credentials to a foreign
-//! host that redirects to itself.
+//! Follows HTTP redirects. reqwest's built-in handling isn't used, because it leaks credentials to
+//! a foreign host that redirects to itself.
 
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::{Client, Request, Response};
@@ -16,15 +16,17 @@ pub(crate) struct RedirectingClient {
 }
 
 impl RedirectingClient {
-    /// Sends a request and follows redirects, permanently dropping the `Authorization` header once the origin
-    /// changes.
+    /// Sends a request and follows redirects, permanently dropping the `Authorization` header once
+    /// the origin changes.
     pub(crate) async fn follow(&self, mut request: Request) -> Result<Response, RegistryError> {
         for _ in 0..MAX_REDIRECTS {
             let again = request.try_clone();
             let response = self.execute(request).await?;
 
-            let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
-            let next = location.and_then(|location| response.url().join(location.to_str().ok()?).ok());
+            let location =
+                response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
+            let next =
+                location.and_then(|location| response.url().join(location.to_str().ok()?).ok());
             let Some((again, next)) = again.zip(next) else { return Ok(response) };
 
             request = again;
@@ -41,8 +43,8 @@ impl RedirectingClient {
             && let Some(port) = request.url().port()
         {
             return Err(RegistryError::Settings(format!(
-                "the registry refers to port {port}, which a namespace's operator can use only if an admin has run \
-                 `clusterctl registry login` for that registry"
+                "the registry refers to port {port}, which a namespace's operator can use only if \
+                 an admin has run `clusterctl registry login` for that registry"
             )));
         }
         Ok(self.inner.execute(request).await?)
@@ -73,21 +75,35 @@ mod tests {
     #[tokio::test]
     async fn credentials_stay_with_first_origin() {
         let [own, other] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [first, foreign] = [&own, &other].map(|one| format!("http://{}/", one.local_addr().unwrap()));
+        let [first, foreign] =
+            [&own, &other].map(|one| format!("http://{}/", one.local_addr().unwrap()));
         let servers = std::thread::spawn(move || {
-            let steps = [(&own, 307, "/a"), (&own, 307, &foreign), (&other, 302, "/b"), (&other, 200, "/")];
+            let steps =
+                [(&own, 307, "/a"), (&own, 307, &foreign), (&other, 302, "/b"), (&other, 200, "/")];
             steps.map(|(listener, status, to)| {
                 let (mut stream, _) = listener.accept().unwrap();
                 let lines = BufReader::new(&stream).lines().map(Result::unwrap);
                 let head: String = lines.take_while(|line| !line.is_empty()).collect();
-                write!(stream, "HTTP/1.1 {status} X\r\nLocation: {to}\r\nConnection: close\r\n\r\n").unwrap();
+                write!(
+                    stream,
+                    "HTTP/1.1 {status} X\r\nLocation: {to}\r\nConnection: close\r\n\r\n"
+                )
+                .unwrap();
                 (head.contains("hunter2"), head.contains("bytes=5-"))
             })
         });
         let http = RedirectingClient { inner: client(), default_port_only: false };
-        let request =
-            http.inner.get(first).bearer_auth("hunter2").header("range", "bytes=5-").build().unwrap();
+        let request = http
+            .inner
+            .get(first)
+            .bearer_auth("hunter2")
+            .header("range", "bytes=5-")
+            .build()
+            .unwrap();
         assert_eq!(http.follow(request).await.unwrap().status(), 200);
-        assert_eq!(servers.join().unwrap(), [(true, true), (true, true), (false, true), (false, true)]);
+        assert_eq!(
+            servers.join().unwrap(),
+            [(true, true), (true, true), (false, true), (false, true)]
+        );
     }
 }

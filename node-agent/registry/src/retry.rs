@@ -6,11 +6,12 @@ use crate::error::RegistryError;
 
 /// Delay before the first retry. Doubles with each further failure.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Longest `Retry-After` to wait for. If a registry asks for more, the error is returned to the user.
+/// Longest `Retry-After` to wait for. If a registry asks for more, the error is returned to the
+/// user.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
 
-/// Returns the delay before the next attempt, or `None` to stop retrying. `earlier` is the number of previous
-/// failures.
+/// Returns the delay before the next attempt, or `None` to stop retrying. `earlier` is the number
+/// of previous failures.
 pub(crate) fn delay(error: &RegistryError, earlier: u32) -> Option<Duration> {
     let (max_retries, requested) = match error {
         RegistryError::Busy { wait, .. } => (5, wait.unwrap_or_default()),

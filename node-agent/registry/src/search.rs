@@ -27,8 +27,8 @@ struct SearchResponse {
 }
 
 impl RegistryClient {
-    /// Finds repositories through the registry's search API. Falls back to filtering the registry's catalog
-    /// if it has no search API.
+    /// Finds repositories through the registry's search API. Falls back to filtering the registry's
+    /// catalog if it has no search API.
     pub async fn search(&self, term: &str) -> Result<Vec<SearchResult>, RegistryError> {
         let searched = self.query_search_api(term).await;
         if searched.is_ok() || self.host() == DOCKER_HUB {
@@ -53,12 +53,18 @@ impl RegistryClient {
     async fn list(&self, mut url: Url, key: &str) -> Result<Vec<String>, RegistryError> {
         let mut names = Vec::new();
         for _ in 0..PAGES_MAX {
-            let response = self.with_retries(|| self.send(Method::GET, &url, |request| request)).await?;
-            let next =
-                header(&response, "link").and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
+            let response =
+                self.with_retries(|| self.send(Method::GET, &url, |request| request)).await?;
+            let next = header(&response, "link")
+                .and_then(|link| url.join(link.split(['<', '>']).nth(1)?).ok());
             let page: Value = serde_json::from_slice(&body(response).await?)?;
             names.extend(
-                page[key].as_array().into_iter().flatten().filter_map(Value::as_str).map(String::from),
+                page[key]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(Value::as_str)
+                    .map(String::from),
             );
             let Some(next) = next else { return Ok(names) };
             url = next;
@@ -88,7 +94,8 @@ pub fn similar_tags(wanted: &str, mut tags: Vec<String>) -> Vec<String> {
 mod tests {
     #[test]
     fn most_similar_tags_come_first() {
-        let tags = ["6", "7.2", "7.2-alpine", "7.4.1", "bookworm", "latest"].map(String::from).to_vec();
+        let tags =
+            ["6", "7.2", "7.2-alpine", "7.4.1", "bookworm", "latest"].map(String::from).to_vec();
         assert_eq!(super::similar_tags("7.4", tags.clone())[..2], ["7.4.1", "7.2"]);
         assert_eq!(super::similar_tags("lastest", tags)[0], "latest");
     }

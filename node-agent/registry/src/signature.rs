@@ -1,11 +1,12 @@
 //! Verifies image signatures created by `cosign sign --key`.
 //!
-//! A signature is a blob in the image's repository, in one of two formats (`specs/` in cosign's repository):
+//! A signature is a blob in the image's repository, in one of two formats (`specs/` in cosign's
+//! repository):
 //!
-//! - *Simple signing* (cosign 1 and 2, skopeo, podman): the manifest tagged `sha256-<hex>.sig` lists payloads
-//!   that contain the image's digest. Each signature is stored in an annotation.
-//! - *Bundles* (cosign 3): a referrer of the image lists a signed DSSE envelope, whose statement contains the
-//!   digest.
+//! - *Simple signing* (cosign 1 and 2, skopeo, podman): the manifest tagged `sha256-<hex>.sig`
+//!   lists payloads that contain the image's digest. Each signature is stored in an annotation.
+//! - *Bundles* (cosign 3): a referrer of the image lists a signed DSSE envelope, whose statement
+//!   contains the digest.
 //!
 //! No transparency log is consulted; verification relies on the key alone.
 
@@ -23,10 +24,11 @@ use crate::error::RegistryError;
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 const BUNDLE_TYPE: &str = "application/vnd.dev.sigstore.bundle";
 const STATEMENT_TYPE: &str = "application/vnd.in-toto+json";
-/// The in-toto predicate type of a signature. Any other predicate is an attestation, such as a vulnerability
-/// report, and doesn't approve the image.
+/// The in-toto predicate type of a signature. Any other predicate is an attestation, such as a
+/// vulnerability report, and doesn't approve the image.
 const SIGNING_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
-/// Maximum number of a container image's OCI referrers (attached artifacts) that are checked for signatures.
+/// Maximum number of a container image's OCI referrers (attached artifacts) that are checked for
+/// signatures.
 const REFERRERS_MAX: usize = 100;
 
 /// A set of trusted public keys. A container image must be signed by at least one of them.
@@ -37,7 +39,8 @@ impl TrustedKeys {
     /// Parses one or more PEM public keys, as created by `cosign generate-key-pair`.
     pub fn from_pem(pem: &str) -> Result<TrustedKeys, RegistryError> {
         // The DER bytes that precede the curve point in a P-256 SubjectPublicKeyInfo (RFC 5480).
-        let prefix = [&[0x30, 0x59, 0x30, 0x13], alg_id::ECDSA_P256.as_ref(), &[0x03, 0x42, 0x00]].concat();
+        let prefix =
+            [&[0x30, 0x59, 0x30, 0x13], alg_id::ECDSA_P256.as_ref(), &[0x03, 0x42, 0x00]].concat();
         let keys = SubjectPublicKeyInfoDer::pem_slice_iter(pem.as_bytes()).map(|key| {
             Some(UnparsedPublicKey::new(
                 &ECDSA_P256_SHA256_ASN1,
@@ -45,8 +48,8 @@ impl TrustedKeys {
             ))
         });
         let keys = keys.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty());
-        let why =
-            "invalid signature key: expected an ECDSA P-256 public key in PEM format, such as cosign.pub";
+        let why = "invalid signature key: expected an ECDSA P-256 public key in PEM format, such \
+                   as cosign.pub";
         keys.map(TrustedKeys).ok_or_else(|| RegistryError::Settings(why.into()))
     }
 
@@ -64,22 +67,29 @@ impl TrustedKeys {
 
     fn verify_bundle(&self, image: &Digest, bundle: &[u8]) -> bool {
         let envelope = &json(bundle)["dsseEnvelope"];
-        let payload =
-            BASE64_STANDARD.decode(envelope["payload"].as_str().unwrap_or_default()).unwrap_or_default();
+        let payload = BASE64_STANDARD
+            .decode(envelope["payload"].as_str().unwrap_or_default())
+            .unwrap_or_default();
         let head = format!("DSSEv1 {} {STATEMENT_TYPE} {} ", STATEMENT_TYPE.len(), payload.len());
         let message = [head.as_bytes(), &payload].concat();
         let statement = json(&payload);
-        let mut signatures = items(&envelope["signatures"]).filter_map(|signature| signature["sig"].as_str());
+        let mut signatures =
+            items(&envelope["signatures"]).filter_map(|signature| signature["sig"].as_str());
         signatures.any(|signature| self.verify_signature(&message, signature))
             && statement["predicateType"] == SIGNING_PREDICATE
-            && items(&statement["subject"]).any(|subject| subject["digest"]["sha256"] == image.hex())
+            && items(&statement["subject"])
+                .any(|subject| subject["digest"]["sha256"] == image.hex())
     }
 }
 
 impl Repository {
-    /// Verifies that a trusted key has signed at least one of `digests`, which are those of an image's index
-    /// and manifest.
-    pub async fn verify(&self, digests: &[Digest], keys: &TrustedKeys) -> Result<(), RegistryError> {
+    /// Verifies that a trusted key has signed at least one of `digests`, which are those of an
+    /// image's index and manifest.
+    pub async fn verify(
+        &self,
+        digests: &[Digest],
+        keys: &TrustedKeys,
+    ) -> Result<(), RegistryError> {
         let mut others = 0;
         for digest in digests {
             for signature in self.signatures(digest).await? {
@@ -97,23 +107,30 @@ impl Repository {
         Err(RegistryError::Unsigned(others))
     }
 
-    /// Returns the blobs that may be cosign signatures of an image manifest. Sorted smallest first, so that
-    /// signatures are checked before attestations, which are large.
+    /// Returns the blobs that may be cosign signatures of an image manifest. Sorted smallest first,
+    /// so that signatures are checked before attestations, which are large.
     async fn signatures(&self, digest: &Digest) -> Result<Vec<Descriptor>, RegistryError> {
         let mut names = vec![format!("sha256-{}.sig", digest.hex())];
-        let referrers = self.referrers(digest).await?.and_then(|index| index.manifests).unwrap_or_default();
-        names.extend(referrers.iter().take(REFERRERS_MAX).map(|referrer| referrer.digest.to_string()));
+        let referrers =
+            self.referrers(digest).await?.and_then(|index| index.manifests).unwrap_or_default();
+        names.extend(
+            referrers.iter().take(REFERRERS_MAX).map(|referrer| referrer.digest.to_string()),
+        );
         let mut blobs = Vec::new();
         for name in names {
-            blobs.extend(self.find(&name).await?.and_then(|manifest| manifest.layers).unwrap_or_default());
+            blobs.extend(
+                self.find(&name).await?.and_then(|manifest| manifest.layers).unwrap_or_default(),
+            );
         }
-        blobs.retain(|blob| signature_annotation(blob).is_some() || blob.media_type.starts_with(BUNDLE_TYPE));
+        blobs.retain(|blob| {
+            signature_annotation(blob).is_some() || blob.media_type.starts_with(BUNDLE_TYPE)
+        });
         blobs.sort_by_key(|blob| blob.size);
         Ok(blobs)
     }
 
-    /// Fetches the index of an image manifest's OCI referrers (attached artifacts). Falls back to the tag
-    /// `sha256-<hex>` for a registry without the referrers API.
+    /// Fetches the index of an image manifest's OCI referrers (attached artifacts). Falls back to
+    /// the tag `sha256-<hex>` for a registry without the referrers API.
     async fn referrers(&self, digest: &Digest) -> Result<Option<ManifestOrIndex>, RegistryError> {
         match self.registry.read(self.url(&format!("referrers/{digest}"))?).await {
             Ok(index) => Ok(serde_json::from_slice(&index).ok()),
@@ -150,8 +167,7 @@ mod tests {
     const OTHER_KEY: &str = include_str!("../testdata/other.pub");
     const BUNDLE: &[u8] = include_bytes!("../testdata/bundle.json");
     const DOCUMENT: &[u8] = include_bytes!("../testdata/simple.json");
-    const SIGNATURE: &str =
-        "MEUCIA/oD4mOu69+r4Eun5JaPk51ngNFA/zKQwsfMetv2BiXAiEAyughJjon3J+dxevYkvo8/wI3o8A3q5VAh3O1ZTh3cYI=";
+    const SIGNATURE: &str = "MEUCIA/oD4mOu69+r4Eun5JaPk51ngNFA/zKQwsfMetv2BiXAiEAyughJjon3J+dxevYkvo8/wI3o8A3q5VAh3O1ZTh3cYI=";
     const IMAGE: &str = "sha256:b72966823904cd17daa7d0eeccaa548dca089a27d46dae0b7a62f7aea02258bf";
 
     #[test]

@@ -8,15 +8,19 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
+};
 
 use crate::error::RegistryError;
 
 /// Builds the TLS client configuration. HTTP/2 is not offered, so each layer download gets its own
 /// connection.
 pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryError> {
-    let unusable = || RegistryError::Settings("the CA file contains no valid PEM certificate".into());
-    let own: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(authorities_pem.as_bytes()).collect();
+    let unusable =
+        || RegistryError::Settings("the CA file contains no valid PEM certificate".into());
+    let own: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(authorities_pem.as_bytes()).collect();
     let own = own.map_err(|_| unusable())?;
     let mut roots = RootCertStore::empty();
     if roots.add_parsable_certificates(own.clone()).0 == 0 && !authorities_pem.is_empty() {
@@ -24,15 +28,17 @@ pub(crate) fn config(authorities_pem: &str) -> Result<ClientConfig, RegistryErro
     }
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let provider = rustls::crypto::ring::default_provider();
-    let trust = RegistryCertVerifier { roots, own, algorithms: provider.signature_verification_algorithms };
-    let builder = ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
+    let trust =
+        RegistryCertVerifier { roots, own, algorithms: provider.signature_verification_algorithms };
+    let builder =
+        ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| RegistryError::Settings(error.to_string()))?;
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(trust)).with_no_client_auth())
 }
 
-/// Verifies server certificates like rustls, with one exception. Many private registries use a self-signed CA
-/// certificate from `openssl req -x509`, which rustls rejects as a server certificate. This verifier accepts
-/// it if the user supplied exactly that certificate.
+/// Verifies server certificates like rustls, with one exception. Many private registries use a
+/// self-signed CA certificate from `openssl req -x509`, which rustls rejects as a server
+/// certificate. This verifier accepts it if the user supplied exactly that certificate.
 #[derive(Debug)]
 struct RegistryCertVerifier {
     roots: RootCertStore,
@@ -50,10 +56,16 @@ impl ServerCertVerifier for RegistryCertVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(server)?;
-        match verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, chain, now, self.algorithms.all)
-        {
+        match verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.roots,
+            chain,
+            now,
+            self.algorithms.all,
+        ) {
             // An expired certificate has a different error and is still rejected.
-            Err(Error::InvalidCertificate(CertificateError::Other(_))) if self.own.contains(server) => {}
+            Err(Error::InvalidCertificate(CertificateError::Other(_)))
+                if self.own.contains(server) => {}
             verified => verified?,
         }
         verify_server_name(&parsed, name)?;

@@ -1,5 +1,5 @@
-//! Benchmarks each container lifecycle step and the shim's memory usage. (`make bench` compares the total
-//! with runc.)
+//! Benchmarks each container lifecycle step and the shim's memory usage. (`make bench` compares the
+//! total with runc.)
 //!
 //! `cargo bench -p dray-runtime`. Needs root and `/bin/busybox` (busybox-static).
 
@@ -9,7 +9,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use dray_runtime::{
-    Bundle, CgroupRoot, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides, build_spec, dispatch,
+    Bundle, CgroupRoot, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides,
+    build_spec, dispatch,
 };
 use oci_spec::image::ImageConfiguration;
 

@@ -1,11 +1,10 @@
-//! The container bundle: an OCI runtime spec plus Dray's own settings (UID/GID range, image layers, cgroup,
-//! logs).
+//! The container bundle: an OCI runtime spec plus Dray's own settings (UID/GID range, image layers,
+//! cgroup, logs).
 //!
-//! A [`Bundle`] is plain data. It is written to `spec.json` in the container's directory first, so the
-//! container's shim, a restarted agent and a CRIU restore all see the same configuration. This module does
-//! not touch the kernel.
+//! A [`Bundle`] is plain data. It is written to `spec.json` in the container's directory first, so
+//! the container's shim, a restarted agent and a CRIU restore all see the same configuration. This
+//! module does not touch the kernel.
 
-use crate::id::InstanceId;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -15,6 +14,7 @@ use oci_spec::runtime::{LinuxSeccomp, Spec};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
+use crate::id::InstanceId;
 use crate::mounts::{MountKind, MountPlan, plan_mounts};
 use crate::spec::{DELEGATE_ANNOTATION, STDIN_ANNOTATION};
 
@@ -25,27 +25,29 @@ pub struct IdMap {
     pub base: u32,
     /// The number of UIDs and GIDs in the mapped range.
     pub size: u32,
-    /// Additional container UIDs and GIDs above `size` that are also mapped. Unused elements are zero. See
-    /// [`IdMap::with_high`].
+    /// Additional container UIDs and GIDs above `size` that are also mapped. Unused elements are
+    /// zero. See [`IdMap::with_high`].
     high: [u32; IdMap::HIGH_MAX],
 }
 
 impl IdMap {
-    /// Maximum number of a container's UIDs and GIDs that can be mapped above the regular range (0 to 65535).
+    /// Maximum number of a container's UIDs and GIDs that can be mapped above the regular range (0
+    /// to 65535).
     pub const HIGH_MAX: usize = 32;
-    /// The first of the container UIDs and GIDs that give up their host IDs, so that IDs above 65535 can be
-    /// mapped instead. Neither Debian nor systemd allocates these.
+    /// The first of the container UIDs and GIDs that give up their host IDs, so that IDs above
+    /// 65535 can be mapped instead. Neither Debian nor systemd allocates these.
     const FIRST_DISPLACED_ID: u32 = 61_100;
 
-    /// Creates the default user namespace mapping of 65536 UIDs and GIDs, starting at host ID `base`.
+    /// Creates the default user namespace mapping of 65536 UIDs and GIDs, starting at host ID
+    /// `base`.
     #[must_use]
     pub fn at(base: u32) -> Self {
         Self { base, size: dray_linux::IDS_PER_CONTAINER, high: [0; Self::HIGH_MAX] }
     }
 
-    /// Also maps up to [`Self::HIGH_MAX`] of the container UIDs and GIDs in `ids` that are above the regular
-    /// range (0 to 65535). The host range does not grow: each such ID takes over the host ID of a container
-    /// ID from 61100 upward, which becomes unmapped.
+    /// Also maps up to [`Self::HIGH_MAX`] of the container UIDs and GIDs in `ids` that are above
+    /// the regular range (0 to 65535). The host range does not grow: each such ID takes over the
+    /// host ID of a container ID from 61100 upward, which becomes unmapped.
     #[must_use]
     pub fn with_high(mut self, ids: impl IntoIterator<Item = u32>) -> Self {
         for id in ids {
@@ -72,7 +74,8 @@ impl IdMap {
         let Some(rest) = high.clone().last().map(|(_, place)| place + 1) else {
             return vec![[0, self.base, self.size]];
         };
-        let low = [[0, self.base, Self::FIRST_DISPLACED_ID], [rest, self.base + rest, self.size - rest]];
+        let low =
+            [[0, self.base, Self::FIRST_DISPLACED_ID], [rest, self.base + rest, self.size - rest]];
         low.into_iter().chain(high.map(|(id, place)| [*id, self.base + place, 1])).collect()
     }
 }
@@ -80,8 +83,8 @@ impl IdMap {
 /// Log rotation limits of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogLimits {
-    /// Size at which the container's log file is rotated. During a migration, the last log file is read in
-    /// full while the container is frozen.
+    /// Size at which the container's log file is rotated. During a migration, the last log file is
+    /// read in full while the container is frozen.
     pub file_bytes: u64,
     /// The number of log files kept, the one being written included. At least 1.
     pub files: u32,
@@ -95,8 +98,8 @@ impl Default for LogLimits {
 
 /// A small file written into the root filesystem before the first start, such as `/etc/hosts`.
 ///
-/// The file lives in the overlayfs upper directory, so it migrates with the container and is not rewritten on
-/// restore.
+/// The file lives in the overlayfs upper directory, so it migrates with the container and is not
+/// rewritten on restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedFile {
     /// Absolute path inside the container. Missing parent directories are created.
@@ -112,8 +115,8 @@ pub struct SeedFile {
 pub enum SeedContent {
     /// A world-readable file with this text.
     Text(String),
-    /// A copy of the executable at this path on the node. Unlike a bind mount, the copy migrates with the
-    /// container.
+    /// A copy of the executable at this path on the node. Unlike a bind mount, the copy migrates
+    /// with the container.
     Executable(PathBuf),
 }
 
@@ -124,10 +127,11 @@ pub enum ContainerRole {
     /// The only container of its task.
     #[default]
     Standalone,
-    /// The main container, whose namespaces the others join. Its executable is resolved only at start,
-    /// because an init container may provide it.
+    /// The main container, whose namespaces the others join. Its executable is resolved only at
+    /// start, because an init container may provide it.
     Main,
-    /// A sidecar or init container that joins namespaces of the main container, which must already exist.
+    /// A sidecar or init container that joins namespaces of the main container, which must already
+    /// exist.
     Secondary {
         main: InstanceId,
         /// The namespaces shared with the main container.
@@ -136,8 +140,8 @@ pub enum ContainerRole {
 }
 
 impl ContainerRole {
-    /// Returns the namespaces that a secondary container shares with the main container, or `None` for other
-    /// roles.
+    /// Returns the namespaces that a secondary container shares with the main container, or `None`
+    /// for other roles.
     #[must_use]
     pub fn shares(&self) -> Option<SharedNamespaces> {
         match self {
@@ -171,11 +175,12 @@ impl Filesystem {
 pub struct Bundle {
     pub instance: InstanceId,
     /// The OCI runtime spec. The runtime honors process, root.readonly, hostname, mounts, and
-    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}. Namespaces are
-    /// derived from `role`.
+    /// linux.{resources (cpu, memory, pids), devices, maskedPaths, readonlyPaths, seccomp}.
+    /// Namespaces are derived from `role`.
     pub spec: Spec,
-    /// The user to run as, from the container image or workload (`name`, `uid`, `name:group`, `uid:gid`),
-    /// resolved in the container's `/etc/passwd`. `None` uses the numeric IDs in the OCI spec.
+    /// The user to run as, from the container image or workload (`name`, `uid`, `name:group`,
+    /// `uid:gid`), resolved in the container's `/etc/passwd`. `None` uses the numeric IDs in the
+    /// OCI spec.
     pub user: Option<String>,
     /// The user namespace mapping. `None` runs the container in the host's user namespace.
     pub idmap: Option<IdMap>,
@@ -196,11 +201,12 @@ pub struct Bundle {
     pub journal: Option<std::collections::BTreeMap<String, String>>,
     /// Files to write into the container's root filesystem before its first start.
     pub files: Vec<SeedFile>,
-    /// The container's host-side network interface. It is set down while the container is frozen because its
-    /// lease (this node's right to run it) has expired, so that peers don't consider the container alive.
+    /// The container's host-side network interface. It is set down while the container is frozen
+    /// because its lease (this node's right to run it) has expired, so that peers don't consider
+    /// the container alive.
     pub link: Option<String>,
-    /// Path of an in-memory file with secret environment variables, as NUL-terminated `NAME=value` entries.
-    /// This keeps them out of the container's on-disk `spec.json`.
+    /// Path of an in-memory file with secret environment variables, as NUL-terminated `NAME=value`
+    /// entries. This keeps them out of the container's on-disk `spec.json`.
     pub secret_env: Option<PathBuf>,
 }
 
@@ -210,12 +216,16 @@ impl Bundle {
         self.spec.annotations().as_ref().is_some_and(|all| all.contains_key(DELEGATE_ANNOTATION))
     }
 
-    /// Merges the secret environment variables ([`Bundle::secret_env`]) into the OCI spec and disables core
-    /// dumps for the calling process. The bundle must not be written to disk afterwards.
+    /// Merges the secret environment variables ([`Bundle::secret_env`]) into the OCI spec and
+    /// disables core dumps for the calling process. The bundle must not be written to disk
+    /// afterwards.
     pub(crate) fn load_secret_env(&mut self) -> io::Result<()> {
-        let (Some(file), Some(process)) = (&self.secret_env, self.spec.process_mut()) else { return Ok(()) };
+        let (Some(file), Some(process)) = (&self.secret_env, self.spec.process_mut()) else {
+            return Ok(());
+        };
         nix::sys::prctl::set_dumpable(false)?;
-        let own: Vec<String> = fs::read_to_string(file)?.split_terminator('\0').map(Into::into).collect();
+        let own: Vec<String> =
+            fs::read_to_string(file)?.split_terminator('\0').map(Into::into).collect();
         let env = crate::spec::environment(process.env().as_deref().unwrap_or_default(), &own);
         process.set_env(Some(env.map_err(|_| io::ErrorKind::InvalidData)?));
         Ok(())
@@ -232,7 +242,8 @@ impl Bundle {
 
     /// Whether the container's standard input is a pipe.
     pub(crate) fn has_input_pipe(&self) -> bool {
-        let is_open = self.spec.annotations().as_ref().is_some_and(|all| all.contains_key(STDIN_ANNOTATION));
+        let is_open =
+            self.spec.annotations().as_ref().is_some_and(|all| all.contains_key(STDIN_ANNOTATION));
         is_open && !self.has_terminal()
     }
 
@@ -248,7 +259,8 @@ impl Bundle {
         let mut all = vec![root];
 
         // The shim reports invalid mounts.
-        let plans = plan_mounts(self.spec.mounts().as_deref().unwrap_or_default()).unwrap_or_default();
+        let plans =
+            plan_mounts(self.spec.mounts().as_deref().unwrap_or_default()).unwrap_or_default();
         for plan in plans.into_iter().filter(|plan| plan.kind == MountKind::Tmpfs) {
             let mount = self.writable_dir.join(format!("tmpfs-{}", all.len()));
             all.push(Filesystem {
@@ -273,7 +285,8 @@ impl Bundle {
         self.writable_dir.join("root")
     }
 
-    /// The overlayfs upper directory, which holds the container's changes with container-side owner IDs.
+    /// The overlayfs upper directory, which holds the container's changes with container-side owner
+    /// IDs.
     #[must_use]
     pub fn upper_dir(&self) -> PathBuf {
         self.writable_layer().files().join("upper")
@@ -285,8 +298,8 @@ impl Bundle {
         self.writable_layer().files().join("work")
     }
 
-    /// The host UID and GID of the container's root user, which owns the files that the runtime creates for
-    /// the container.
+    /// The host UID and GID of the container's root user, which owns the files that the runtime
+    /// creates for the container.
     #[must_use]
     pub fn root_id(&self) -> u32 {
         self.idmap.map_or(0, |map| map.base)
@@ -296,8 +309,8 @@ impl Bundle {
 /// The file in a container's directory that holds its configuration ([`Bundle`]).
 pub const SPEC_FILE: &str = "spec.json";
 
-/// Reads a container's configuration from `spec.json` in its directory. `None` if it has not been written
-/// yet.
+/// Reads a container's configuration from `spec.json` in its directory. `None` if it has not been
+/// written yet.
 pub(crate) fn read_bundle(instance_dir: &Path) -> Option<Bundle> {
     serde_json::from_slice(&fs::read(instance_dir.join(SPEC_FILE)).ok()?).ok()
 }
@@ -312,7 +325,12 @@ mod tests {
         assert_eq!(extents(&[0, 65_535, u32::MAX]), [[0, 100_000, 65_536]]);
         assert_eq!(
             extents(&[900_000, 70_000, 900_000]),
-            [[0, 100_000, 61_100], [61_102, 161_102, 4434], [900_000, 161_100, 1], [70_000, 161_101, 1]]
+            [
+                [0, 100_000, 61_100],
+                [61_102, 161_102, 4434],
+                [900_000, 161_100, 1],
+                [70_000, 161_101, 1]
+            ]
         );
         let full = IdMap::at(0).with_high(70_000..80_000);
         assert!(full.has(70_031) && !full.has(70_032) && !full.has(61_131) && full.has(61_132));

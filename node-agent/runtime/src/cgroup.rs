@@ -1,13 +1,14 @@
 //! Container cgroups on v1, hybrid and v2 (unified) hosts.
 //!
-//! [`Cgroup`] is a serializable list of directories, one per hierarchy, so the shim and a restarted agent
-//! refer to the same cgroup. [`CgroupRoot`] detects the host's layout and the parent cgroup of all
-//! containers. Freezing and killing use the v2 hierarchy whenever one is mounted, even if all controllers are
-//! on v1: on v2, a frozen process still dies from SIGKILL, and `cgroup.kill` is atomic.
+//! [`Cgroup`] is a serializable list of directories, one per hierarchy, so the shim and a restarted
+//! agent refer to the same cgroup. [`CgroupRoot`] detects the host's layout and the parent cgroup
+//! of all containers. Freezing and killing use the v2 hierarchy whenever one is mounted, even if
+//! all controllers are on v1: on v2, a frozen process still dies from SIGKILL, and `cgroup.kill` is
+//! atomic.
 //!
-//! Limits and usage go through the `cgroups-rs` crate. Creating, joining and freezing a cgroup do not,
-//! because that crate discovers hierarchies on its own, moves processes between cgroups (which is slow, see
-//! [`CgroupJoiner`]), and does not wait for a freeze to complete.
+//! Limits and usage go through the `cgroups-rs` crate. Creating, joining and freezing a cgroup do
+//! not, because that crate discovers hierarchies on its own, moves processes between cgroups (which
+//! is slow, see [`CgroupJoiner`]), and does not wait for a freeze to complete.
 
 mod control;
 mod delegation;
@@ -25,14 +26,13 @@ use cgroups_rs::cpu::CpuController;
 use cgroups_rs::error::ErrorKind;
 use cgroups_rs::memory::MemController;
 use cgroups_rs::pid::PidController;
-use dray_linux::error::OsError;
-use serde::{Deserialize, Serialize};
-
 pub use control::CgroupError;
 pub(crate) use control::CgroupJoiner;
+use dray_linux::error::OsError;
 pub use io_limits::IoRates;
 pub use layout::{CgroupRoot, LayoutError};
 pub use limits::{CgroupLimits, CpuClass, CpuQuota};
+use serde::{Deserialize, Serialize};
 pub use usage::{CgroupUsage, IoUsage, Pressure};
 
 /// A cgroup controller that the runtime uses.
@@ -91,8 +91,8 @@ impl Hierarchy {
         PidController::new(self.dir.clone(), self.version == CgroupVersion::V2)
     }
 
-    /// Returns the cgroup's anonymous memory, which cannot be reclaimed without killing processes, if the
-    /// kernel reports it.
+    /// Returns the cgroup's anonymous memory, which cannot be reclaimed without killing processes,
+    /// if the kernel reports it.
     fn anonymous_bytes(&self) -> Option<u64> {
         let field = if self.version == CgroupVersion::V1 { "total_rss" } else { "anon" };
         let stat = fs::read_to_string(self.dir.join("memory.stat")).ok()?;
@@ -100,12 +100,14 @@ impl Hierarchy {
         fields.find(|(name, _)| *name == field)?.1.parse().ok()
     }
 
-    /// Converts a `cgroups-rs` error to a [`CgroupError`]. Write errors name the file. For read errors only
-    /// the directory is known.
+    /// Converts a `cgroups-rs` error to a [`CgroupError`]. Write errors name the file. For read
+    /// errors only the directory is known.
     fn error_mapper(&self) -> impl Fn(cgroups_rs::error::Error) -> CgroupError + '_ {
         |error| {
             let operation = match error.kind() {
-                ErrorKind::WriteFailed(file, _value) => format!("write {}", self.dir.join(file).display()),
+                ErrorKind::WriteFailed(file, _value) => {
+                    format!("write {}", self.dir.join(file).display())
+                }
                 _reading => format!("read {}", self.dir.display()),
             };
             OsError::new(operation, system_error(&error)).into()
@@ -128,7 +130,8 @@ pub struct Cgroup {
 }
 
 impl Cgroup {
-    /// The directory with the file that freezes the container: `cgroup.freeze` (v2) or `freezer.state` (v1).
+    /// The directory with the file that freezes the container: `cgroup.freeze` (v2) or
+    /// `freezer.state` (v1).
     #[must_use]
     pub fn freezer_dir(&self) -> Option<&Path> {
         self.hierarchy(Controller::Freezer).map(|hierarchy| hierarchy.dir.as_path())

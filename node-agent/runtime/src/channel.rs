@@ -1,4 +1,5 @@
-//! The transport between the node agent and a container's shim: one JSON message per `SOCK_SEQPACKET` packet.
+//! The transport between the node agent and a container's shim: one JSON message per
+//! `SOCK_SEQPACKET` packet.
 
 use std::fs::Permissions;
 use std::io;
@@ -8,12 +9,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
+use dray_linux::error::{OsContext, OsError};
 use nix::cmsg_space;
 use nix::errno::Errno;
 use nix::sys::socket::{
-    AddressFamily, Backlog, ControlMessage, ControlMessageOwned, MsgFlags, Shutdown, SockFlag, SockType,
-    UnixAddr, accept4, bind, connect, listen, recv, recvmsg, sendmsg, setsockopt, shutdown, socket,
-    socketpair, sockopt,
+    AddressFamily, Backlog, ControlMessage, ControlMessageOwned, MsgFlags, Shutdown, SockFlag,
+    SockType, UnixAddr, accept4, bind, connect, listen, recv, recvmsg, sendmsg, setsockopt,
+    shutdown, socket, socketpair, sockopt,
 };
 use nix::sys::time::TimeVal;
 use rustix::fs::{CWD, Mode, OFlags};
@@ -21,13 +23,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::protocol::{MESSAGE_BYTES_MAX, SOCKET_FILE};
-use dray_linux::error::{OsContext, OsError};
 
 /// Maximum number of file descriptors per Unix socket message (the kernel's `SCM_MAX_FD`).
 const FDS_MAX: usize = 253;
 
-/// One end of a `SOCK_SEQPACKET` Unix socket connection that carries JSON messages, such as between the agent
-/// and a container's shim.
+/// One end of a `SOCK_SEQPACKET` Unix socket connection that carries JSON messages, such as between
+/// the agent and a container's shim.
 #[derive(Debug)]
 pub(crate) struct Channel {
     fd: OwnedFd,
@@ -52,12 +53,13 @@ impl Channel {
 
     /// Creates both ends of a connection, for talking to a child process.
     pub(crate) fn pair() -> Result<(Self, Self), OsError> {
-        let pair = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
+        let pair =
+            socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC);
         pair.map(|(one, other)| (Self::new(one), Self::new(other))).context("create a socket pair")
     }
 
-    /// Connects to the socket of a container's shim in `run_dir`, waiting at most `timeout` if the shim is
-    /// not accepting connections.
+    /// Connects to the socket of a container's shim in `run_dir`, waiting at most `timeout` if the
+    /// shim is not accepting connections.
     pub(crate) fn connect(run_dir: &Path, timeout: Duration) -> io::Result<Self> {
         let fd = new_socket(SockFlag::SOCK_CLOEXEC)?;
         // The send timeout also applies to connect (socket(7)).
@@ -93,16 +95,24 @@ impl Channel {
     fn next_length(&self) -> io::Result<usize> {
         let peek = || recv(self.fd.as_raw_fd(), &mut [], MsgFlags::MSG_PEEK | MsgFlags::MSG_TRUNC);
         let length = match peek() {
-            // Reported once if the peer closed with unread data. Messages that it sent earlier are still
-            // readable.
+            // Reported once if the peer closed with unread data. Messages that it sent earlier are
+            // still readable.
             Err(Errno::ECONNRESET) => peek()?,
             peeked => peeked?,
         };
-        if length > MESSAGE_BYTES_MAX { Err(io::ErrorKind::FileTooLarge.into()) } else { Ok(length) }
+        if length > MESSAGE_BYTES_MAX {
+            Err(io::ErrorKind::FileTooLarge.into())
+        } else {
+            Ok(length)
+        }
     }
 
     /// Sends one JSON message together with file descriptors.
-    pub(crate) fn send_with(&self, message: &impl Serialize, fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    pub(crate) fn send_with(
+        &self,
+        message: &impl Serialize,
+        fds: &[BorrowedFd<'_>],
+    ) -> io::Result<()> {
         let bytes = serde_json::to_vec(message)?;
         let raw: Vec<RawFd> = fds.iter().map(AsRawFd::as_raw_fd).collect();
         let rights = [ControlMessage::ScmRights(&raw)];
@@ -113,13 +123,16 @@ impl Channel {
     }
 
     /// Receives one JSON message and its attached file descriptors.
-    pub(crate) fn receive_with<M: DeserializeOwned>(&self) -> io::Result<(Option<M>, Vec<OwnedFd>)> {
+    pub(crate) fn receive_with<M: DeserializeOwned>(
+        &self,
+    ) -> io::Result<(Option<M>, Vec<OwnedFd>)> {
         let mut buffer = vec![0; self.next_length()?];
         let mut space = cmsg_space!([RawFd; FDS_MAX]);
         let mut fds = Vec::new();
         let mut slices = [IoSliceMut::new(&mut buffer)];
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-        let received = recvmsg::<UnixAddr>(self.fd.as_raw_fd(), &mut slices, Some(&mut space), flags)?;
+        let received =
+            recvmsg::<UnixAddr>(self.fd.as_raw_fd(), &mut slices, Some(&mut space), flags)?;
         for control in received.cmsgs()? {
             if let ControlMessageOwned::ScmRights(raw) = control {
                 fds.extend(raw.into_iter().map(crate::sys::own));
@@ -137,7 +150,8 @@ impl Channel {
     }
 }
 
-/// Binds and listens on the Unix socket of a container's shim in `run_dir`. A stale socket is replaced.
+/// Binds and listens on the Unix socket of a container's shim in `run_dir`. A stale socket is
+/// replaced.
 pub(crate) fn listen_in(run_dir: &Path) -> io::Result<OwnedFd> {
     match std::fs::remove_file(run_dir.join(SOCKET_FILE)) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(cause),
@@ -145,8 +159,8 @@ pub(crate) fn listen_in(run_dir: &Path) -> io::Result<OwnedFd> {
     }
     let fd = new_socket(SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK)?;
     with_address(run_dir, |address| bind(fd.as_raw_fd(), address))?;
-    // Write access to the socket grants full control of the container. There is no race, since nobody can
-    // connect before `listen`.
+    // Write access to the socket grants full control of the container. There is no race, since
+    // nobody can connect before `listen`.
     std::fs::set_permissions(run_dir.join(SOCKET_FILE), Permissions::from_mode(0o600))?;
     listen(&fd, Backlog::new(64)?)?;
     Ok(fd)
@@ -169,11 +183,15 @@ fn new_socket(flags: SockFlag) -> io::Result<OwnedFd> {
     Ok(socket(AddressFamily::Unix, SockType::SeqPacket, flags, None)?)
 }
 
-/// Calls `act` with the Unix socket address of a container's shim, expressed via `/proc/self/fd` because the
-/// real path may exceed the 107-byte limit.
+/// Calls `act` with the Unix socket address of a container's shim, expressed via `/proc/self/fd`
+/// because the real path may exceed the 107-byte limit.
 fn with_address(run_dir: &Path, act: impl FnOnce(&UnixAddr) -> nix::Result<()>) -> io::Result<()> {
-    let dir =
-        rustix::fs::openat(CWD, run_dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let dir = rustix::fs::openat(
+        CWD,
+        run_dir,
+        OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?;
     let path = format!("/proc/self/fd/{}/{SOCKET_FILE}", dir.as_raw_fd());
     Ok(act(&UnixAddr::new(path.as_str())?)?)
 }

@@ -1,9 +1,9 @@
-//! The node agent's API to create and delete containers, and to reconnect to existing ones. All calls block,
-//! and return quickly unless documented otherwise.
+//! The node agent's API to create and delete containers, and to reconnect to existing ones. All
+//! calls block, and return quickly unless documented otherwise.
 //!
-//! A [`Runtime`] holds nothing that a container needs to keep running. All container state lives on disk and
-//! in the containers' shims (parent processes), so the agent can be killed at any time and a new one can take
-//! over.
+//! A [`Runtime`] holds nothing that a container needs to keep running. All container state lives on
+//! disk and in the containers' shims (parent processes), so the agent can be killed at any time and
+//! a new one can take over.
 
 mod container;
 mod delete;
@@ -11,30 +11,29 @@ mod events;
 mod filesystems;
 mod pre_restore;
 
-use crate::bundle::read_bundle;
-use crate::bundle::{Bundle, SPEC_FILE};
-use crate::protocol::RequestError;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+pub use container::{Attachment, Container};
+pub use delete::DeleteError;
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::file::replace_file;
+pub use events::ContainerEvents;
 use thiserror::Error;
 
+use crate::bundle::read_bundle;
+use crate::bundle::{Bundle, SPEC_FILE};
 use crate::channel;
 use crate::device_numbers::DeviceNumbers;
 use crate::id::InstanceId;
+use crate::protocol::RequestError;
 use crate::protocol::{RestoreParams, ShimRequest};
 use crate::rootfs::create_dir;
 use crate::shim_binary::ShimBinary;
 use crate::state::{ShimState, read_state};
-use dray_linux::error::{OsContext, OsError};
-use dray_linux::file::replace_file;
-
-pub use container::{Attachment, Container};
-pub use delete::DeleteError;
-pub use events::ContainerEvents;
 
 /// The file in a container's directory that receives the stderr of the container's shim.
 const SHIM_LOG: &str = "shim.log";
@@ -67,7 +66,8 @@ pub enum CreateError {
 pub enum Adopted {
     /// The container's shim is running and reported this state.
     Live(Container, Box<ShimState>),
-    /// The container's shim and all of its processes have exited. Holds the last persisted state, if any.
+    /// The container's shim and all of its processes have exited. Holds the last persisted state,
+    /// if any.
     Dead(Option<Box<ShimState>>),
 }
 
@@ -83,16 +83,19 @@ pub enum AdoptError {
 }
 
 impl Runtime {
-    /// Creates a container runtime that keeps a subdirectory per container in `containers_dir` and `run_dir`,
-    /// creating both as needed. The parents of `run_dir` must be searchable by all users (preferably mode
-    /// 0711). The containers' shims re-exec the current binary, whose `main` must call [`crate::dispatch`]
-    /// first.
-    pub fn new(containers_dir: impl Into<PathBuf>, run_dir: impl Into<PathBuf>) -> Result<Self, OsError> {
+    /// Creates a container runtime that keeps a subdirectory per container in `containers_dir` and
+    /// `run_dir`, creating both as needed. The parents of `run_dir` must be searchable by all users
+    /// (preferably mode 0711). The containers' shims re-exec the current binary, whose `main` must
+    /// call [`crate::dispatch`] first.
+    pub fn new(
+        containers_dir: impl Into<PathBuf>,
+        run_dir: impl Into<PathBuf>,
+    ) -> Result<Self, OsError> {
         Self::with_shim_binary(containers_dir, run_dir, Path::new("/proc/self/exe"))
     }
 
-    /// Like [`Runtime::new`], but the containers' shims run the given binary, whose `main` must call
-    /// [`crate::dispatch`] first.
+    /// Like [`Runtime::new`], but the containers' shims run the given binary, whose `main` must
+    /// call [`crate::dispatch`] first.
     pub fn with_shim_binary(
         containers_dir: impl Into<PathBuf>,
         run_dir: impl Into<PathBuf>,
@@ -135,8 +138,8 @@ impl Runtime {
     }
 
     /// Creates a container that waits for [`Container::start`]. Its namespaces exist (see
-    /// [`Container::init`]) but its command is not running yet. On failure only files and mounts remain, which
-    /// [`Runtime::delete`] removes.
+    /// [`Container::init`]) but its command is not running yet. On failure only files and mounts
+    /// remain, which [`Runtime::delete`] removes.
     ///
     /// # Errors
     /// Fails if the container already exists or a setup step fails. [`CreateError::Request`] with
@@ -150,10 +153,14 @@ impl Runtime {
         Ok(container)
     }
 
-    /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU, but no
-    /// container process. The caller then provides the CRIU images and the files
+    /// Prepares to restore a container: creates the cgroup and mounts and starts a waiting CRIU,
+    /// but no container process. The caller then provides the CRIU images and the files
     /// ([`Runtime::mount_for_restore`]), and calls [`Container::restore`].
-    pub fn prepare_restore(&self, bundle: &Bundle, params: &RestoreParams) -> Result<Container, CreateError> {
+    pub fn prepare_restore(
+        &self,
+        bundle: &Bundle,
+        params: &RestoreParams,
+    ) -> Result<Container, CreateError> {
         let container = self.launch(bundle)?;
 
         let _setup = self.device_numbers.guard_setup();
@@ -169,18 +176,22 @@ impl Runtime {
         let container = self.container(instance);
         match container.status() {
             Ok(state) => Ok(Adopted::Live(container, Box::new(state))),
-            Err(RequestError::Connect { .. }) => Ok(Adopted::Dead(self.last_state(instance)?.map(Box::new))),
+            Err(RequestError::Connect { .. }) => {
+                Ok(Adopted::Dead(self.last_state(instance)?.map(Box::new)))
+            }
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Like [`Container::lease`], but only queues the request, so a shim that hangs doesn't delay the others.
+    /// Like [`Container::lease`], but only queues the request, so a shim that hangs doesn't delay
+    /// the others.
     pub fn renew_lease(&self, instance: &InstanceId, until_ms: u64) -> io::Result<()> {
         let request = ShimRequest::Lease { until_ms: Some(until_ms) };
         channel::Channel::post(&self.instance_run_dir(instance), &request)
     }
 
-    /// Reads a container's last persisted state, whether or not its shim is alive. `None` if there is none.
+    /// Reads a container's last persisted state, whether or not its shim is alive. `None` if there
+    /// is none.
     pub fn last_state(&self, instance: &InstanceId) -> Result<Option<ShimState>, OsError> {
         read_state(&self.instance_dir(instance), &self.instance_run_dir(instance))
     }
@@ -200,7 +211,8 @@ impl Runtime {
     pub fn save_bundle(&self, bundle: &Bundle) -> Result<(), OsError> {
         let dir = self.instance_dir(&bundle.instance);
         let spec = serde_json::to_vec(bundle).context("encode the container's spec")?;
-        replace_file(&dir.join(SPEC_FILE), &spec).path_context("write the container's spec in", &dir)
+        replace_file(&dir.join(SPEC_FILE), &spec)
+            .path_context("write the container's spec in", &dir)
     }
 
     /// The device numbers that are kept for containers' file systems.
@@ -209,7 +221,11 @@ impl Runtime {
     }
 
     fn container(&self, instance: &InstanceId) -> Container {
-        Container::new(instance.clone(), &self.instance_dir(instance), &self.instance_run_dir(instance))
+        Container::new(
+            instance.clone(),
+            &self.instance_dir(instance),
+            &self.instance_run_dir(instance),
+        )
     }
 
     fn launch(&self, bundle: &Bundle) -> Result<Container, CreateError> {
@@ -219,25 +235,26 @@ impl Runtime {
             return Err(CreateError::Exists { instance: bundle.instance.clone() });
         }
         create_dir(&dir, 0o700)?;
-        // A restored init is unprivileged on the host, and must be able to reach the mounts staged under this
-        // directory.
+        // A restored init is unprivileged on the host, and must be able to reach the mounts staged
+        // under this directory.
         create_dir(&run_dir, 0o711)?;
-        let listener = channel::listen_in(&run_dir).path_context("create the shim's socket in", &run_dir)?;
+        let listener =
+            channel::listen_in(&run_dir).path_context("create the shim's socket in", &run_dir)?;
         self.save_bundle(bundle)?;
         self.spawn_shim(&dir, &run_dir, listener)?;
         Ok(self.container(&bundle.instance))
     }
 
-    /// Starts a container's shim with the listening socket as its stdin, so clients can connect before the
-    /// shim is ready.
+    /// Starts a container's shim with the listening socket as its stdin, so clients can connect
+    /// before the shim is ready.
     fn spawn_shim(&self, dir: &Path, run_dir: &Path, listener: OwnedFd) -> Result<(), OsError> {
         let log = dir.join(SHIM_LOG);
         let stderr = File::create(&log).path_context("create", &log)?;
         let mut command = self.shim_binary.command("shim");
         command.arg("--instance-dir").arg(dir).arg("--run-dir").arg(run_dir);
         let child = command.stdin(listener).stdout(Stdio::null()).stderr(stderr).spawn();
-        // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the host's
-        // init does if the agent exits.
+        // Dropping the handle neither kills nor reaps the shim. `delete` reaps it by pidfd, or the
+        // host's init does if the agent exits.
         child.map(drop).context("start the container's shim")
     }
 }

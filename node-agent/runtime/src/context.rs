@@ -1,5 +1,5 @@
-//! Derives a container's security context from its configuration (bundle). CRIU images are validated against
-//! this context before a restore.
+//! Derives a container's security context from its configuration (bundle). CRIU images are
+//! validated against this context before a restore.
 
 use std::path::PathBuf;
 
@@ -17,10 +17,14 @@ pub fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refus
     let spec = &bundle.spec;
     let process = spec.process().clone().unwrap_or_default();
     let linux = spec.linux().as_ref();
-    let bounding = capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
+    let bounding =
+        capability_set(process.capabilities().as_ref().and_then(|sets| sets.bounding().as_ref()));
     let filter = bundle.seccomp().map(SeccompFilter::compile).transpose().map_err(refused)?;
-    let open_files =
-        process.rlimits().iter().flatten().find(|limit| limit.typ() == PosixRlimitType::RlimitNofile);
+    let open_files = process
+        .rlimits()
+        .iter()
+        .flatten()
+        .find(|limit| limit.typ() == PosixRlimitType::RlimitNofile);
     let mounts = plan_mounts(spec.mounts().as_deref().unwrap_or_default()).map_err(refused)?;
     Ok(RestoreSecurityContext {
         ids: bundle.idmap.map(|map| map.extents()).unwrap_or_default(),
@@ -31,14 +35,19 @@ pub fn security_context(bundle: &Bundle) -> Result<RestoreSecurityContext, Refus
         open_files: open_files.map_or(u64::MAX, PosixRlimit::hard),
         read_only_root: spec.root().as_ref().is_some_and(|root| root.readonly() == Some(true)),
         kernel_mounts: mounts.into_iter().filter_map(kernel_mount).collect(),
-        read_only_paths: existing_paths(linux.and_then(|linux| linux.readonly_paths().as_ref())).collect(),
-        masked_paths: existing_paths(linux.and_then(|linux| linux.masked_paths().as_ref())).collect(),
+        read_only_paths: existing_paths(linux.and_then(|linux| linux.readonly_paths().as_ref()))
+            .collect(),
+        masked_paths: existing_paths(linux.and_then(|linux| linux.masked_paths().as_ref()))
+            .collect(),
     })
 }
 
 fn kernel_mount(plan: MountPlan) -> Option<(PathBuf, KernelMount)> {
     let MountKind::Kernel(fs) = plan.kind else { return None };
-    Some((plan.destination, KernelMount { kind: fs.name().to_owned(), attributes: plan.attributes }))
+    Some((
+        plan.destination,
+        KernelMount { kind: fs.name().to_owned(), attributes: plan.attributes },
+    ))
 }
 
 /// Filters `/proc` and `/sys` paths to those that exist on this node's kernel.

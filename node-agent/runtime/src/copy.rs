@@ -1,12 +1,14 @@
-//! Copies files into and out of a container as tar archives, without requiring `tar` in the container image.
+//! Copies files into and out of a container as tar archives, without requiring `tar` in the
+//! container image.
 //!
-//! A helper process (a re-exec of this binary) joins the container's user and mount namespaces. The kernel
-//! then resolves all paths inside the container's root, and the helper is unprivileged on the host. Container
-//! paths are never resolved on the host (CVE-2018-15664), and no binary or library is loaded from the
-//! container (CVE-2019-14271).
+//! A helper process (a re-exec of this binary) joins the container's user and mount namespaces. The
+//! kernel then resolves all paths inside the container's root, and the helper is unprivileged on
+//! the host. Container paths are never resolved on the host (CVE-2018-15664), and no binary or
+//! library is loaded from the container (CVE-2019-14271).
 //!
-//! The helper stays outside the container's PID namespace and cgroup. The container therefore cannot see or
-//! signal it, `/proc/self` does not resolve, and files can be copied while the container is frozen.
+//! The helper stays outside the container's PID namespace and cgroup. The container therefore
+//! cannot see or signal it, `/proc/self` does not resolve, and files can be copied while the
+//! container is frozen.
 
 use std::error::Error;
 use std::io::{self, BufWriter, Write};
@@ -17,6 +19,7 @@ use std::time::Duration;
 
 use caps::{CapSet, Capability};
 use dray_archive::{Destination, WritableLayer, pack, unpack};
+use dray_linux::fork::exit_now;
 use dray_migration::chain;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_no_new_privs};
@@ -30,19 +33,25 @@ use crate::namespaces::{become_root, idmap_namespace};
 use crate::pidfd::ProcessHandle;
 use crate::rootfs;
 use crate::state::{ProcessId, ShimState};
-use dray_linux::fork::exit_now;
 
 /// The capabilities that the file copy helper process keeps in the container's user namespace.
-const HELPER_CAPABILITIES: [Capability; 4] =
-    [Capability::CAP_CHOWN, Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER, Capability::CAP_FSETID];
+const HELPER_CAPABILITIES: [Capability; 4] = [
+    Capability::CAP_CHOWN,
+    Capability::CAP_DAC_OVERRIDE,
+    Capability::CAP_FOWNER,
+    Capability::CAP_FSETID,
+];
 
-/// Maximum number of skipped files (devices and named pipes) that a copy into a container reports by name.
+/// Maximum number of skipped files (devices and named pipes) that a copy into a container reports
+/// by name.
 const SKIPPED_NAMES_MAX: usize = 20;
 
-/// A request to copy files into or out of a container. Relative paths start at the container's root.
+/// A request to copy files into or out of a container. Relative paths start at the container's
+/// root.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum CopyRequest {
-    /// Copy files out of the container. A helper process writes them to its stdout as a tar archive.
+    /// Copy files out of the container. A helper process writes them to its stdout as a tar
+    /// archive.
     Out {
         /// The file or directory to copy.
         path: String,
@@ -51,17 +60,20 @@ pub enum CopyRequest {
     },
     /// Copy files into the container. A helper process unpacks a tar archive from its stdin.
     In {
-        /// As in cp(1): an existing directory in the container to copy into, or else the path of the copy.
+        /// As in cp(1): an existing directory in the container to copy into, or else the path of
+        /// the copy.
         path: PathBuf,
-        /// The name of the copied file or directory at the top of the tar archive. See [`Destination::name`].
+        /// The name of the copied file or directory at the top of the tar archive. See
+        /// [`Destination::name`].
         name: String,
-        /// Whether files keep their owners and set-user-ID bits. Otherwise they belong to the container's
-        /// root user.
+        /// Whether files keep their owners and set-user-ID bits. Otherwise they belong to the
+        /// container's root user.
         owners: bool,
     },
 }
 
-/// The input of the helper process that copies files into or out of a container, passed as a JSON argument.
+/// The input of the helper process that copies files into or out of a container, passed as a JSON
+/// argument.
 #[derive(Debug, Serialize, Deserialize)]
 struct CopyJob {
     instance_dir: PathBuf,
@@ -71,9 +83,9 @@ struct CopyJob {
 }
 
 impl Runtime {
-    /// Builds the command that starts the helper process for copying files into or out of a container, with
-    /// piped stdio. The helper writes warnings and errors to stderr. It cleans up and exits when its pipes
-    /// are closed.
+    /// Builds the command that starts the helper process for copying files into or out of a
+    /// container, with piped stdio. The helper writes warnings and errors to stderr. It cleans up
+    /// and exits when its pipes are closed.
     ///
     /// # Errors
     /// Fails if a path is not valid UTF-8, or an exited container's root can't be mounted.
@@ -95,14 +107,16 @@ impl Runtime {
         let bundle = read_bundle(&self.instance_dir(instance)).ok_or(io::ErrorKind::NotFound)?;
         self.ensure_root(&bundle)?;
         let upper = rootfs::open_upper(&bundle).map_err(io::Error::other)?;
-        let injected_paths =
-            mount_points(&bundle).chain(bundle.files.iter().map(|file| &file.path)).cloned().collect();
+        let injected_paths = mount_points(&bundle)
+            .chain(bundle.files.iter().map(|file| &file.path))
+            .cloned()
+            .collect();
         Ok(WritableLayer { upper, layers: bundle.layers, injected_paths })
     }
 }
 
-/// Entry point of the helper process that copies files into or out of a container. `args` are the arguments
-/// after `container-copy`.
+/// Entry point of the helper process that copies files into or out of a container. `args` are the
+/// arguments after `container-copy`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
     match copy(&args.concat()) {
         Ok(()) => ExitCode::SUCCESS,
@@ -141,9 +155,13 @@ fn copy(job: &str) -> Result<(), Box<dyn Error>> {
 fn copy_in(path: PathBuf, name: &str, owners: bool) -> io::Result<()> {
     // Following a symlink such as /bin is safe here, because it cannot lead out of the container.
     let path = path.canonicalize().unwrap_or(path);
-    let skipped = unpack(io::stdin().lock(), Destination { path: &path, name, owners, set_id: owners })?;
+    let skipped =
+        unpack(io::stdin().lock(), Destination { path: &path, name, owners, set_id: owners })?;
     for path in skipped.iter().take(SKIPPED_NAMES_MAX) {
-        print_stderr(&format!("skipped {}: devices and named pipes are not copied", path.display()));
+        print_stderr(&format!(
+            "skipped {}: devices and named pipes are not copied",
+            path.display()
+        ));
     }
     if skipped.len() > SKIPPED_NAMES_MAX {
         print_stderr(&format!("skipped {} devices and named pipes in total", skipped.len()));
@@ -168,7 +186,8 @@ fn enter_running(bundle: &Bundle, init: ProcessId) -> Result<(), Box<dyn Error>>
 /// Chroots into the root filesystem of an exited container.
 fn enter_exited(bundle: &Bundle, wanted: &Path) -> Result<(), Box<dyn Error>> {
     for mount in mount_points(bundle) {
-        let gone = format!("{} is no longer mounted because the container has exited", mount.display());
+        let gone =
+            format!("{} is no longer mounted because the container has exited", mount.display());
         if wanted.starts_with(mount) {
             return Err(format!("{gone}; use `clusterctl volume export` to save a volume").into());
         } else if mount.starts_with(wanted) {

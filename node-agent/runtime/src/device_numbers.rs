@@ -49,16 +49,18 @@ struct Pool {
     setups: usize,
 }
 
-/// Keeps reserved numbers from being released while a container mounts its `/proc`, `/sys` and `/dev`.
+/// Keeps reserved numbers from being released while a container mounts its `/proc`, `/sys` and
+/// `/dev`.
 #[derive(Debug)]
 pub struct SetupGuard<'a>(&'a DeviceNumbers);
 
-/// The exclusive right to release numbers. When it ends, the reserved ones that are free are occupied.
+/// The exclusive right to release numbers. When it ends, the reserved ones that are free are
+/// occupied.
 pub(crate) struct Chooser<'a>(MutexGuard<'a, Pool>);
 
 impl DeviceNumbers {
-    /// Keeps other mounts from taking `minors`, for as long as this process lives. Each free number up
-    /// to the last takes a file descriptor and 0.1 ms.
+    /// Keeps other mounts from taking `minors`, for as long as this process lives. Each free number
+    /// up to the last takes a file descriptor and 0.1 ms.
     pub fn reserve(&self, minors: RangeInclusive<u32>) -> io::Result<()> {
         let mut pool = self.lock();
         pool.reserved = Some(minors);
@@ -76,7 +78,8 @@ impl DeviceNumbers {
     #[must_use]
     pub fn guard_setup(&self) -> SetupGuard<'_> {
         let mut pool = self.lock();
-        // A file system can outlive its removal. Its number would go to the container's first mount.
+        // A file system can outlive its removal. Its number would go to the container's first
+        // mount.
         let _occupied = pool.occupy(&[]);
 
         pool.setups += 1;
@@ -95,8 +98,8 @@ impl DeviceNumbers {
 }
 
 impl Chooser<'_> {
-    /// Creates a file system with the minor number `all[index]`, or with any if that one is missing or
-    /// taken. The others in `all` stay available.
+    /// Creates a file system with the minor number `all[index]`, or with any if that one is missing
+    /// or taken. The others in `all` stay available.
     pub(crate) fn create<E: From<OsError>>(
         &mut self,
         all: &[u32],
@@ -144,7 +147,8 @@ impl Drop for SetupGuard<'_> {
 }
 
 impl Pool {
-    /// Occupies all free numbers up to the last reserved one, or else up to the highest in `wanted`.
+    /// Occupies all free numbers up to the last reserved one, or else up to the highest in
+    /// `wanted`.
     fn occupy(&mut self, wanted: &[u32]) -> io::Result<()> {
         let span = || Some(*wanted.iter().min()?..=*wanted.iter().max()?);
         let Some(range) = self.reserved.clone().or_else(span) else { return Ok(()) };
@@ -156,7 +160,8 @@ impl Pool {
                 self.below.append(&mut batch);
             }
             for earlier in batch {
-                // A later one is lower only if a number has just become free, which a reservation must catch.
+                // A later one is lower only if a number has just become free, which a reservation
+                // must catch.
                 if self.keep(earlier, &range)? >= *range.end() && self.reserved.is_none() {
                     break;
                 }
@@ -172,8 +177,11 @@ impl Pool {
 
     /// Finds out a placeholder's number, and keeps the placeholder unless that is beyond `range`.
     fn keep(&mut self, placeholder: OwnedFd, range: &RangeInclusive<u32>) -> io::Result<u32> {
-        let number =
-            minor_of(fsmount(&placeholder, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?)?;
+        let number = minor_of(fsmount(
+            &placeholder,
+            FsMountFlags::FSMOUNT_CLOEXEC,
+            MountAttrFlags::empty(),
+        )?)?;
         if number <= *range.end() {
             self.held.insert(number, placeholder);
         }

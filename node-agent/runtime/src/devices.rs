@@ -1,7 +1,7 @@
 //! Populates a container's `/dev` with device nodes and symlinks.
 //!
-//! Nodes are created from outside the container, because `mknod` is not permitted in a user namespace. Only
-//! safe devices are created, and all other mounts of the container are `nodev`.
+//! Nodes are created from outside the container, because `mknod` is not permitted in a user
+//! namespace. Only safe devices are created, and all other mounts of the container are `nodev`.
 
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
@@ -12,9 +12,16 @@ use rustix::fs::{AtFlags, FileType, Mode, chmodat, chownat, makedev, mkdirat, mk
 use rustix::process::{Gid, Uid};
 use thiserror::Error;
 
-/// Default devices of every container, as (name, major, minor) (OCI runtime spec, "Default Devices").
-pub(crate) const DEFAULT_DEVICES: [(&str, u32, u32); 6] =
-    [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
+/// Default devices of every container, as (name, major, minor) (OCI runtime spec, "Default
+/// Devices").
+pub(crate) const DEFAULT_DEVICES: [(&str, u32, u32); 6] = [
+    ("null", 1, 3),
+    ("zero", 1, 5),
+    ("full", 1, 7),
+    ("random", 1, 8),
+    ("urandom", 1, 9),
+    ("tty", 5, 0),
+];
 
 /// Symlinks in `/dev`, as (name, target) (OCI runtime spec, "Dev symbolic links").
 const LINKS: [(&str, &str); 5] = [
@@ -37,8 +44,8 @@ pub(crate) enum DeviceError {
     Unsupported(PathBuf),
 }
 
-/// Populates the empty directory `dev`, a container's `/dev`, with device nodes, directories and symlinks.
-/// Nodes and directories are owned by the host UID and GID `owner`.
+/// Populates the empty directory `dev`, a container's `/dev`, with device nodes, directories and
+/// symlinks. Nodes and directories are owned by the host UID and GID `owner`.
 pub(crate) fn populate_dev(
     dev: BorrowedFd<'_>,
     extra: &[LinuxDevice],
@@ -76,7 +83,11 @@ struct DeviceNode {
 }
 
 /// Creates a device listed in the OCI spec, including its parent directories.
-fn create_spec_device(dev: BorrowedFd<'_>, device: &LinuxDevice, owner: u32) -> Result<(), DeviceError> {
+fn create_spec_device(
+    dev: BorrowedFd<'_>,
+    device: &LinuxDevice,
+    owner: u32,
+) -> Result<(), DeviceError> {
     let unsupported = || DeviceError::Unsupported(device.path().clone());
     let name = device.path().strip_prefix("/dev").map_err(|_| unsupported())?;
     let number = |n: i64| u32::try_from(n).map_err(|_| unsupported());
@@ -112,5 +123,11 @@ fn create_node(dev: BorrowedFd<'_>, name: &Path, node: &DeviceNode) -> Result<()
 }
 
 fn set_owner(dev: BorrowedFd<'_>, name: &Path, uid: u32, gid: u32) -> rustix::io::Result<()> {
-    chownat(dev, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::SYMLINK_NOFOLLOW)
+    chownat(
+        dev,
+        name,
+        Some(Uid::from_raw(uid)),
+        Some(Gid::from_raw(gid)),
+        AtFlags::SYMLINK_NOFOLLOW,
+    )
 }

@@ -1,21 +1,24 @@
 //! Executes a command in a running container.
 //!
-//! A short-lived helper (a re-exec of this binary) forks the command into the container. Neither the agent
-//! nor the shim can do this, because joining a PID or user namespace requires a single-threaded process and
-//! is irreversible. The helper stays outside the container and kills the command if its caller disconnects.
+//! A short-lived helper (a re-exec of this binary) forks the command into the container. Neither
+//! the agent nor the shim can do this, because joining a PID or user namespace requires a
+//! single-threaded process and is irreversible. The helper stays outside the container and kills
+//! the command if its caller disconnects.
 //!
-//! A container cannot be checkpointed while an exec is running, because the command's parent is outside the
-//! container.
+//! A container cannot be checkpointed while an exec is running, because the command's parent is
+//! outside the container.
 
 mod helper;
 
-use crate::terminal::TerminalSize;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::wait_readable;
+pub(crate) use helper::run;
 use rustix::pipe::{PipeFlags, pipe_with};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -24,10 +27,7 @@ use crate::channel::Channel;
 use crate::protocol::{Refusal, RequestError};
 use crate::shim_binary::ShimBinary;
 use crate::state::ProcessId;
-use dray_linux::error::{OsContext, OsError};
-use dray_linux::process::wait_readable;
-
-pub(crate) use helper::run;
+use crate::terminal::TerminalSize;
 
 /// A command to run in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -62,8 +62,8 @@ pub enum ExecStdio {
     },
 }
 
-/// A command running in a container. Dropping this value kills the command. The value's file descriptor
-/// becomes readable when the command exits.
+/// A command running in a container. Dropping this value kills the command. The value's file
+/// descriptor becomes readable when the command exits.
 #[derive(Debug)]
 pub struct Exec {
     stdio: Option<ExecStdio>,
@@ -83,7 +83,8 @@ pub struct ExecExit {
 /// An error from executing a command in a container.
 #[derive(Debug, Error)]
 pub enum ExecError {
-    /// The helper process that runs the command in the container failed to start or did not respond.
+    /// The helper process that runs the command in the container failed to start or did not
+    /// respond.
     #[error(transparent)]
     Helper(#[from] OsError),
     /// The request to the container's shim failed.
@@ -107,16 +108,16 @@ pub(crate) struct ExecJob {
 /// Timeout for an exec command to start.
 const EXEC_START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A message to the helper process that runs a command in a container. `Run` carries the command's three
-/// stdio pipes, unless it uses a terminal.
+/// A message to the helper process that runs a command in a container. `Run` carries the command's
+/// three stdio pipes, unless it uses a terminal.
 #[derive(Debug, Serialize, Deserialize)]
 enum HelperRequest {
     Run { job: ExecJob },
     Signal { signal: i32 },
 }
 
-/// A message from the helper process that runs a command in a container. `Started` carries the PTY master, if
-/// there is one.
+/// A message from the helper process that runs a command in a container. `Started` carries the PTY
+/// master, if there is one.
 #[derive(Debug, Serialize, Deserialize)]
 enum HelperEvent {
     Started,
@@ -130,7 +131,8 @@ impl Exec {
         let mut command = program.command("container-exec");
         command.stdin(theirs.into_fd()).stdout(Stdio::null()).stderr(Stdio::null());
         let helper = command.spawn().context("start the exec helper")?;
-        // Close this process's copy of the helper's socket, so that the helper's exit shows as end of stream.
+        // Close this process's copy of the helper's socket, so that the helper's exit shows as end
+        // of stream.
         drop(command);
         let mut exec = Self { stdio: None, control, helper };
         exec.stdio = Some(exec.send_job(job)?);
@@ -146,8 +148,11 @@ impl Exec {
         self.control
             .send_with(&HelperRequest::Run { job }, &fds)
             .context("send the command to the exec helper")?;
-        // The container can SIGSTOP the new process before it execs, in which case no reply ever arrives.
-        if !wait_readable(&self.control, EXEC_START_TIMEOUT).context("read the exec helper's reply")? {
+        // The container can SIGSTOP the new process before it execs, in which case no reply ever
+        // arrives.
+        if !wait_readable(&self.control, EXEC_START_TIMEOUT)
+            .context("read the exec helper's reply")?
+        {
             return Err(OsError::new("start the command", io::ErrorKind::TimedOut).into());
         }
         let (event, fds) =
@@ -157,7 +162,8 @@ impl Exec {
             (Some(HelperEvent::Started), None, Some(master)) => Ok(ExecStdio::Terminal { master }),
             (Some(HelperEvent::Failed { refusal }), ..) => Err(refusal.into()),
             (Some(HelperEvent::Started | HelperEvent::Exited { .. }) | None, ..) => {
-                Err(OsError::new("read the exec helper's reply", io::ErrorKind::UnexpectedEof).into())
+                Err(OsError::new("read the exec helper's reply", io::ErrorKind::UnexpectedEof)
+                    .into())
             }
         }
     }
@@ -195,8 +201,8 @@ impl AsFd for Exec {
 
 impl Drop for Exec {
     fn drop(&mut self) {
-        // Shutting down the channel makes the helper kill the command and exit. The shutdown fails harmlessly
-        // if the helper has already exited.
+        // Shutting down the channel makes the helper kill the command and exit. The shutdown fails
+        // harmlessly if the helper has already exited.
         let _gone = self.control.shut_down();
         let _reaped = self.helper.wait();
     }

@@ -1,13 +1,15 @@
 //! Lets two nodes on one kernel migrate a container by sharing its mounts, since two mounts there
 //! can't have the same device number.
 //!
-//! From the dump until the commit or abort, the frozen original and its copy have the same files open:
+//! From the dump until the commit or abort, the frozen original and its copy have the same files
+//! open:
 //!
-//! - The original keeps its **locks**. The copy takes them after the commit, once the original is dead.
-//! - CRIU binds **Unix sockets** again, which would unlink the original's. So those are *parked* under
-//!   another name, and renamed back in a rollback.
-//! - A **permit** file allows the restore. The target locks it while CRIU changes files, and a rollback
-//!   locks and removes it first. So no restore touches the files of a running original.
+//! - The original keeps its **locks**. The copy takes them after the commit, once the original is
+//!   dead.
+//! - CRIU binds **Unix sockets** again, which would unlink the original's. So those are *parked*
+//!   under another name, and renamed back in a rollback.
+//! - A **permit** file allows the restore. The target locks it while CRIU changes files, and a
+//!   rollback locks and removes it first. So no restore touches the files of a running original.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -31,13 +33,15 @@ use crate::overlay::as_owner;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The handover of a frozen container, as its permit records it. Each step can be repeated after a crash.
+/// The handover of a frozen container, as its permit records it. Each step can be repeated after a
+/// crash.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Handover {
     bundle: Bundle,
     /// The host PID of the container's init.
     init: i32,
-    /// What the names of parked sockets end with. It is random, so that no other file has such a name.
+    /// What the names of parked sockets end with. It is random, so that no other file has such a
+    /// name.
     suffix: String,
 }
 
@@ -77,7 +81,11 @@ impl Handover {
     pub fn lock(permit: &Path) -> io::Result<File> {
         let permit = File::open(permit)?;
         permit.try_lock()?;
-        if permit.metadata()?.nlink() == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(permit) }
+        if permit.metadata()?.nlink() == 0 {
+            Err(io::ErrorKind::NotFound.into())
+        } else {
+            Ok(permit)
+        }
     }
 
     /// Takes the container's files back, so that it can be thawed.
@@ -111,7 +119,9 @@ impl Handover {
         self.bundle.cgroup.kill_all().map_err(io::Error::other)?;
 
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        while !self.bundle.cgroup.pids().map_err(io::Error::other)?.is_empty() && Instant::now() < deadline {
+        while !self.bundle.cgroup.pids().map_err(io::Error::other)?.is_empty()
+            && Instant::now() < deadline
+        {
             std::thread::sleep(EXIT_POLL_INTERVAL);
         }
         fs::remove_file(self.own_permit())
@@ -121,7 +131,8 @@ impl Handover {
     fn remove_stand_ins(&self) -> io::Result<()> {
         for filesystem in self.bundle.filesystems() {
             for entry in fs::read_dir(&filesystem.files)?.flatten() {
-                if entry.file_name().as_bytes().starts_with(MemfdOrigin::STAND_IN_PREFIX.as_bytes()) {
+                if entry.file_name().as_bytes().starts_with(MemfdOrigin::STAND_IN_PREFIX.as_bytes())
+                {
                     // The container must be thawed even if it has put a directory there.
                     let _removed = fs::remove_file(filesystem.mount.join(entry.file_name()));
                 }

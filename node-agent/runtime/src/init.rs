@@ -1,7 +1,8 @@
-//! The container's init process, from its creation in new namespaces until it execs the container's command.
+//! The container's init process, from its creation in new namespaces until it execs the container's
+//! command.
 //!
-//! Init is a fork of the container's single-threaded shim. The two exchange one packet per step over a socket
-//! pair:
+//! Init is a fork of the container's single-threaded shim. The two exchange one packet per step
+//! over a socket pair:
 //!
 //! ```text
 //!                                       init: session, cgroups
@@ -23,6 +24,8 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use dray_linux::error::OsContext;
+use dray_linux::fork::exit_now;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{SigSet, Signal};
@@ -39,15 +42,13 @@ use crate::rootfs::{MountStep, MountSteps, Rootfs};
 use crate::state::ExternalMount;
 use crate::sys::{close_all_but, default_signal_actions};
 use crate::terminal::{TerminalSize, connect_stdio, connect_terminal, open_terminal};
-use dray_linux::error::OsContext;
-use dray_linux::fork::exit_now;
 
 /// A message from a container's shim to the container's init process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum InitCommand {
-    /// Tells the container's init process that its UIDs and GIDs are mapped, so it can assemble the root
-    /// filesystem. Carries the detached mounts as file descriptors: the root, the empty directory for masking
-    /// paths, and one for each step that attaches a mount.
+    /// Tells the container's init process that its UIDs and GIDs are mapped, so it can assemble the
+    /// root filesystem. Carries the detached mounts as file descriptors: the root, the empty
+    /// directory for masking paths, and one for each step that attaches a mount.
     Assemble { steps: Vec<MountStep> },
     /// Execute the container's command.
     Go,
@@ -56,8 +57,8 @@ pub(crate) enum InitCommand {
 /// A message from a container's init process to the container's shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum InitReport {
-    /// The container is set up and ready to start. Lists the masked paths, and carries the PTY master if
-    /// there is one.
+    /// The container is set up and ready to start. Lists the masked paths, and carries the PTY
+    /// master if there is one.
     Ready { masked: Vec<ExternalMount> },
     /// Setting up the container or executing its command failed.
     Failed { refusal: Refusal },
@@ -67,8 +68,8 @@ pub(crate) enum InitReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InitProgram {
     Command,
-    /// A program that only waits, from which a pre-restore builds the container's processes. It has all
-    /// capabilities in the container and no volumes, and its setup changes no file.
+    /// A program that only waits, from which a pre-restore builds the container's processes. It has
+    /// all capabilities in the container and no volumes, and its setup changes no file.
     Blank,
 }
 
@@ -105,11 +106,12 @@ impl Init<'_> {
     }
 
     /// Sets up the container and resolves its command. Returns `None` for the main container of a
-    /// multi-container task, whose command is resolved at start because an init container may provide it.
+    /// multi-container task, whose command is resolved at start because an init container may
+    /// provide it.
     fn prepare(&self, joiner: CgroupJoiner) -> Result<Option<ResolvedCommand>, Refusal> {
         become_session_leader().context("start a session")?;
-        // Join the cgroup first, so that setup is charged to the container and the cgroup namespace is rooted
-        // there.
+        // Join the cgroup first, so that setup is charged to the container and the cgroup namespace
+        // is rooted there.
         joiner.join()?;
         let mut needed = vec![self.channel.as_fd(), self.stdout.as_fd(), self.stderr.as_fd()];
         needed.extend(self.stdin.as_ref().map(AsFd::as_fd));
@@ -129,7 +131,8 @@ impl Init<'_> {
         self.connect_stdio().context("set up stdio")?;
         let master = self.bundle.has_terminal().then(allocate_terminal);
         let master = master.transpose().context("allocate a terminal")?;
-        let resolves_now = self.program == InitProgram::Command && self.bundle.role != ContainerRole::Main;
+        let resolves_now =
+            self.program == InitProgram::Command && self.bundle.role != ContainerRole::Main;
         let program = resolves_now.then(|| self.resolve_program()).transpose()?;
         self.channel
             .send_with(&InitReport::Ready { masked }, master.as_ref().map(AsFd::as_fd).as_slice())
@@ -141,7 +144,8 @@ impl Init<'_> {
         let Some(process) = self.bundle.spec.process() else {
             return Err(Refusal::bad_workload("the OCI spec has no process"));
         };
-        let program = ResolvedCommand::resolve(process, self.bundle.user.as_deref(), self.bundle.seccomp())?;
+        let program =
+            ResolvedCommand::resolve(process, self.bundle.user.as_deref(), self.bundle.seccomp())?;
         if self.bundle.has_terminal() {
             std::os::unix::fs::fchown(io::stdin(), Some(program.uid()), None)
                 .context("change the terminal's owner to the container's user")?;
@@ -168,8 +172,8 @@ impl Init<'_> {
         }
     }
 
-    /// Connects stdio. Without a pipe, stdin is the container's own `/dev/null`, because the host's could not
-    /// be checkpointed.
+    /// Connects stdio. Without a pipe, stdin is the container's own `/dev/null`, because the host's
+    /// could not be checkpointed.
     fn connect_stdio(&self) -> io::Result<()> {
         match &self.stdin {
             Some(pipe) => connect_stdio(pipe, self.stdout, self.stderr),
@@ -185,9 +189,9 @@ fn allocate_terminal() -> io::Result<OwnedFd> {
     Ok(master)
 }
 
-/// Starts a new session (setsid(2)), because CRIU requires the session leader to be inside the container.
-/// Also resets signal actions and the signal mask, and arranges for this process to die with the container's
-/// shim.
+/// Starts a new session (setsid(2)), because CRIU requires the session leader to be inside the
+/// container. Also resets signal actions and the signal mask, and arranges for this process to die
+/// with the container's shim.
 fn become_session_leader() -> nix::Result<()> {
     set_pdeathsig(Signal::SIGKILL)?;
     default_signal_actions();
@@ -196,5 +200,7 @@ fn become_session_leader() -> nix::Result<()> {
 }
 
 fn orphaned() -> Refusal {
-    Refusal::Failed { message: "the container's shim exited before the container started".to_owned() }
+    Refusal::Failed {
+        message: "the container's shim exited before the container started".to_owned(),
+    }
 }

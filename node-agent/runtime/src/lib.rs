@@ -1,15 +1,16 @@
 //! A container runtime built directly on kernel primitives, independent of the cluster.
 //!
-//! A container is described by a [`Bundle`] (an OCI runtime spec plus Dray's own settings), created by a
-//! [`Runtime`], and supervised by its **shim**, a small process that outlives the agent.
+//! A container is described by a [`Bundle`] (an OCI runtime spec plus Dray's own settings), created
+//! by a [`Runtime`], and supervised by its **shim**, a small process that outlives the agent.
 //!
 //! ```text
 //! agent: Runtime::create -> spec.json, shim.sock -> shim: cgroup, mounts, clone3 -> init: pivot_root, waits
 //!        Container::start ------------------------------- signals start ---------> init: drops privileges, execs
 //! ```
 //!
-//! The shim and the exec and copy helpers are re-execs of the calling binary, and init is a fork of the shim.
-//! The binary's `main` must call [`dispatch`] first, while the process is still single-threaded.
+//! The shim and the exec and copy helpers are re-execs of the calling binary, and init is a fork of
+//! the shim. The binary's `main` must call [`dispatch`] first, while the process is still
+//! single-threaded.
 
 mod bundle;
 mod cgroup;
@@ -46,8 +47,8 @@ use std::process::ExitCode;
 pub use bundle::SPEC_FILE;
 pub use bundle::{Bundle, ContainerRole, Filesystem, IdMap, LogLimits, SeedContent, SeedFile};
 pub use cgroup::{
-    Cgroup, CgroupError, CgroupLimits, CgroupRoot, CgroupUsage, CgroupVersion, Controller, CpuClass,
-    CpuQuota, Hierarchy, IoRates, IoUsage, LayoutError, Pressure,
+    Cgroup, CgroupError, CgroupLimits, CgroupRoot, CgroupUsage, CgroupVersion, Controller,
+    CpuClass, CpuQuota, Hierarchy, IoRates, IoUsage, LayoutError, Pressure,
 };
 pub use client::{
     AdoptError, Adopted, Attachment, Container, ContainerEvents, CreateError, DeleteError, Runtime,
@@ -66,7 +67,9 @@ pub use process_list::ProcessInfo;
 pub use protocol::RequestError;
 pub use protocol::{Refusal, RestoreParams, ShimEvent};
 pub use removal::remove_tree;
-pub use security::{default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp};
+pub use security::{
+    default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp,
+};
 pub use shim::attached::AttachPacket;
 pub use shim::log::log_files;
 pub use spec::{
@@ -74,17 +77,19 @@ pub use spec::{
     shared_memory,
 };
 pub use state::{
-    ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE, ShimState,
+    ContainerExit, ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook, STATE_FILE,
+    ShimState,
 };
 pub use sys::{limit_malloc_arenas, trim_heap};
 pub use terminal::TerminalSize;
 
-/// Runs this process as a container's shim, or as the helper that executes a command in or copies files to or
-/// from a container, if `args` (including `argv[0]`) select one of these. Returns the exit code. Call this
-/// first in `main`.
+/// Runs this process as a container's shim, or as the helper that executes a command in or copies
+/// files to or from a container, if `args` (including `argv[0]`) select one of these. Returns the
+/// exit code. Call this first in `main`.
 #[must_use]
 pub fn dispatch(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
-    let args: Vec<String> = args.into_iter().skip(1).filter_map(|arg| arg.into_string().ok()).collect();
+    let args: Vec<String> =
+        args.into_iter().skip(1).filter_map(|arg| arg.into_string().ok()).collect();
     let (name, rest) = args.split_first()?;
     match name.as_str() {
         "shim" => Some(shim::run(rest)),

@@ -23,7 +23,8 @@ pub(crate) struct MountPlan {
 /// The type of a container mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountKind {
-    /// A kernel filesystem such as procfs, mounted by the container's init process inside its namespaces.
+    /// A kernel filesystem such as procfs, mounted by the container's init process inside its
+    /// namespaces.
     Kernel(KernelFs),
     /// A tmpfs of the container's own. Its contents are transferred in a migration.
     Tmpfs,
@@ -42,12 +43,13 @@ pub(crate) struct BindOptions {
     pub(crate) recursive: bool,
     /// Whether the mount is idmapped to the container's user namespace.
     pub(crate) idmapped: bool,
-    /// Whether to reject a source path that traverses a symlink, which a container may have created.
+    /// Whether to reject a source path that traverses a symlink, which a container may have
+    /// created.
     pub(crate) no_symlinks: bool,
 }
 
-/// A filesystem tied to a namespace, which must be mounted from inside it. CRIU remounts these itself on
-/// restore.
+/// A filesystem tied to a namespace, which must be mounted from inside it. CRIU remounts these
+/// itself on restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KernelFs {
     Proc,
@@ -80,8 +82,8 @@ pub(crate) enum MountPlanError {
     Source(PathBuf),
 }
 
-/// Whether workloads are forbidden to mount at `path`. Applications trust the contents of these paths, as
-/// does the runtime when masking files.
+/// Whether workloads are forbidden to mount at `path`. Applications trust the contents of these
+/// paths, as does the runtime when masking files.
 #[must_use]
 pub fn is_reserved(path: &Path) -> bool {
     let is_of_runtime = ["/proc", "/sys", "/dev"].iter().any(|dir| path.starts_with(dir));
@@ -94,8 +96,8 @@ pub(crate) fn plan_mounts(mounts: &[Mount]) -> Result<Vec<MountPlan>, MountPlanE
 }
 
 impl MountPlan {
-    /// What backs the mount (tmpfs, `/dev` or a bind mount), if it is declared to CRIU as an external mount.
-    /// `None` if CRIU mounts it itself.
+    /// What backs the mount (tmpfs, `/dev` or a bind mount), if it is declared to CRIU as an
+    /// external mount. `None` if CRIU mounts it itself.
     pub(crate) fn backing(&self) -> Option<MountBacking> {
         match &self.kind {
             MountKind::Kernel(_) => None,
@@ -105,7 +107,8 @@ impl MountPlan {
         }
     }
 
-    /// Whether the mount is a volume that belongs to this container alone ([`crate::bind_exclusive`]).
+    /// Whether the mount is a volume that belongs to this container alone
+    /// ([`crate::bind_exclusive`]).
     pub(crate) fn is_volume(&self) -> bool {
         matches!(&self.kind, MountKind::Bind { options, .. } if options.idmapped)
     }
@@ -128,10 +131,18 @@ fn check_destination(path: &Path) -> Result<PathBuf, MountPlanError> {
         && path.components().all(|part| matches!(part, Component::RootDir | Component::Normal(_)))
         && path.components().count() > 1;
     // Collecting the components drops double and trailing slashes.
-    if valid { Ok(path.components().collect()) } else { Err(MountPlanError::Destination(path.to_owned())) }
+    if valid {
+        Ok(path.components().collect())
+    } else {
+        Err(MountPlanError::Destination(path.to_owned()))
+    }
 }
 
-fn kind_of(mount: &Mount, destination: &Path, options: &Options) -> Result<MountKind, MountPlanError> {
+fn kind_of(
+    mount: &Mount,
+    destination: &Path,
+    options: &Options,
+) -> Result<MountKind, MountPlanError> {
     let kind = mount.typ().as_deref().unwrap_or_default();
     if options.is_bind || kind == "bind" {
         let source = mount.source().clone().filter(|source| source.is_absolute());
@@ -146,7 +157,10 @@ fn kind_of(mount: &Mount, destination: &Path, options: &Options) -> Result<Mount
         "cgroup" | "cgroup2" => Ok(MountKind::Cgroup),
         "tmpfs" if destination == Path::new("/dev") => Ok(MountKind::Devices),
         "tmpfs" => Ok(MountKind::Tmpfs),
-        other => Err(MountPlanError::Type { destination: destination.to_owned(), kind: other.to_owned() }),
+        other => Err(MountPlanError::Type {
+            destination: destination.to_owned(),
+            kind: other.to_owned(),
+        }),
     }
 }
 
@@ -162,8 +176,8 @@ struct Options {
 }
 
 impl Options {
-    /// Parses mount options. Propagation options are ignored because all mounts are private. Unrecognized
-    /// options are passed to the filesystem.
+    /// Parses mount options. Propagation options are ignored because all mounts are private.
+    /// Unrecognized options are passed to the filesystem.
     fn parse(raw_options: &[String]) -> Self {
         let mut options = Self::default();
         for option in raw_options {
@@ -232,8 +246,12 @@ mod tests {
 
     #[test]
     fn bind_mount_keeps_source_and_attributes() {
-        let plan =
-            plan_mount(&mount("//data/", "none", "/srv/x", &["rbind", "ro", "nosuid", "idmap", "rprivate"]));
+        let plan = plan_mount(&mount(
+            "//data/",
+            "none",
+            "/srv/x",
+            &["rbind", "ro", "nosuid", "idmap", "rprivate"],
+        ));
         assert_eq!(
             plan,
             Ok(MountPlan {
@@ -261,10 +279,14 @@ mod tests {
             ),
             (
                 mount("/a/../b", "tmpfs", "", &[]),
-                "invalid mount destination \"/a/../b\": must be an absolute path below / without `..`",
+                "invalid mount destination \"/a/../b\": must be an absolute path below / without \
+                 `..`",
             ),
             (mount("/a", "ext4", "/dev/vda", &[]), "mount \"/a\": unknown type \"ext4\""),
-            (mount("/a", "bind", "x", &[]), "mount \"/a\": bind mount source must be an absolute path"),
+            (
+                mount("/a", "bind", "x", &[]),
+                "mount \"/a\": bind mount source must be an absolute path",
+            ),
             (mount("/a", "bind", "/x", &["size=1"]), "mount \"/a\": unknown option \"size\""),
         ];
         for (mount, expected) in refusals {

@@ -5,22 +5,23 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::PathBuf;
 
 use caps::CapSet;
+use dray_linux::error::{OsContext, OsError};
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::fs::CWD;
 use rustix::io::Errno;
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_string, fsmount,
-    fsopen, move_mount,
+    FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create,
+    fsconfig_set_string, fsmount, fsopen, move_mount,
 };
 use thiserror::Error;
 
 use crate::namespaces::unshare_mounts;
-use dray_linux::error::{OsContext, OsError};
 
-/// Overlayfs options that keep an upper directory valid on another node with the same image layers. A
-/// renamed directory of the image records its old path (`redirect_dir`). With `xino`, all files have
-/// the overlay's device number, and an inode number that combines their layer and their inode in it.
+/// Overlayfs options that keep an upper directory valid on another node with the same image layers.
+/// A renamed directory of the image records its old path (`redirect_dir`). With `xino`, all files
+/// have the overlay's device number, and an inode number that combines their layer and their inode
+/// in it.
 const PORTABLE_OPTIONS: [(&str, &str); 4] =
     [("index", "off"), ("xino", "on"), ("metacopy", "off"), ("redirect_dir", "on")];
 
@@ -78,8 +79,8 @@ impl Overlay {
         }
     }
 
-    /// Mounts the overlayfs on older kernels. Before Linux 6.15, layers must be attached in the caller's
-    /// mount namespace. Before 6.7, they cannot be added one at a time.
+    /// Mounts the overlayfs on older kernels. Before Linux 6.15, layers must be attached in the
+    /// caller's mount namespace. Before 6.7, they cannot be added one at a time.
     ///
     /// The layers are attached over their own directories in the thread's mount namespace. The
     /// overlay keeps its own clones of those mounts.
@@ -95,21 +96,24 @@ impl Overlay {
         &self,
         name_layers: impl FnOnce(&Self, &OwnedFd) -> Result<(), OverlayError>,
     ) -> Result<OwnedFd, OverlayError> {
-        let context =
-            fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC).context("open the filesystem context (fsopen)")?;
-        // Use paths relative to /proc/self/fd: they are short, and they can refer to detached mounts.
+        let context = fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)
+            .context("open the filesystem context (fsopen)")?;
+        // Use paths relative to /proc/self/fd: they are short, and they can refer to detached
+        // mounts.
         set_current_dir("/proc/self/fd").context("chdir to /proc/self/fd")?;
         name_layers(self, &context)?;
         self.create(&context)?;
-        let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV);
+        let mount =
+            fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV);
         Ok(mount.context("create the mount (fsmount)")?)
     }
 
-    /// Adds each overlayfs layer with its own `lowerdir+` option (Linux 6.7). The kernel expects the highest
-    /// layer first.
+    /// Adds each overlayfs layer with its own `lowerdir+` option (Linux 6.7). The kernel expects
+    /// the highest layer first.
     fn add_layers_individually(&self, context: &OwnedFd) -> Result<(), OverlayError> {
-        let add =
-            |layer: &Layer| fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string());
+        let add = |layer: &Layer| {
+            fsconfig_set_string(context, "lowerdir+", layer.mount.as_raw_fd().to_string())
+        };
         Ok(self.layers.iter().rev().try_for_each(add).context("add a layer")?)
     }
 
@@ -126,15 +130,17 @@ impl Overlay {
 
     fn create(&self, context: &OwnedFd) -> Result<(), OverlayError> {
         let writable = self.writable.mount.as_raw_fd();
-        let set =
-            |key, value: &str| fsconfig_set_string(context, key, value).context(format_args!("set {key}"));
+        let set = |key, value: &str| {
+            fsconfig_set_string(context, key, value).context(format_args!("set {key}"))
+        };
         set("upperdir", &format!("{writable}/upper"))?;
         set("workdir", &format!("{writable}/work"))?;
         for (key, value) in PORTABLE_OPTIONS {
             set(key, value)?;
         }
-        // With an idmap, host root is unmapped in the upper directory. Mount as the container's root, or the
-        // kernel cannot create the work directory and silently makes the mount read-only.
+        // With an idmap, host root is unmapped in the upper directory. Mount as the container's
+        // root, or the kernel cannot create the work directory and silently makes the mount
+        // read-only.
         Ok(as_owner(self.owner, || fsconfig_create(context)).context("create the superblock")?)
     }
 }
@@ -145,7 +151,8 @@ pub(crate) fn as_owner<T>(owner: u32, act: impl FnOnce() -> Result<T, Errno>) ->
     setfsuid(Uid::from_raw(owner));
 
     // Switching from UID 0 cleared some effective capabilities but kept the permitted set.
-    let raised = caps::read(None, CapSet::Permitted).and_then(|all| caps::set(None, CapSet::Effective, &all));
+    let raised = caps::read(None, CapSet::Permitted)
+        .and_then(|all| caps::set(None, CapSet::Effective, &all));
     let result = raised.map_err(|_| Errno::PERM).and_then(|()| act());
 
     setfsuid(Uid::from_raw(0));

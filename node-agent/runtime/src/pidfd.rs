@@ -4,10 +4,10 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
+use dray_linux::process::{is_gone, pidfd, wait_readable};
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
 use crate::state::ProcessId;
-use dray_linux::process::{is_gone, pidfd, wait_readable};
 
 /// A process referenced by a pidfd. The descriptor becomes readable when the process exits.
 #[derive(Debug)]
@@ -23,14 +23,15 @@ impl AsFd for ProcessHandle {
 }
 
 impl ProcessHandle {
-    /// Opens the process identified by `id`. Returns `None` if it has exited, even if its PID has been
-    /// reused.
+    /// Opens the process identified by `id`. Returns `None` if it has exited, even if its PID has
+    /// been reused.
     pub fn open(id: ProcessId) -> io::Result<Option<Self>> {
         let pidfd = match pidfd(id.pid) {
             Err(cause) if is_gone(&cause) => return Ok(None),
             pidfd => pidfd?,
         };
-        // Read the start time after opening the pidfd: if it matches, the pidfd refers to the right process.
+        // Read the start time after opening the pidfd: if it matches, the pidfd refers to the right
+        // process.
         Ok((start_ticks(id.pid) == Some(id.start_ticks)).then_some(Self { id, pidfd }))
     }
 
@@ -59,12 +60,16 @@ impl ProcessHandle {
         }
     }
 
-    /// Waits for the process to exit, and reaps it if it is the caller's child. Returns `false` on timeout.
+    /// Waits for the process to exit, and reaps it if it is the caller's child. Returns `false` on
+    /// timeout.
     pub fn wait(&self, timeout: Duration) -> io::Result<bool> {
         if !wait_readable(&self.pidfd, timeout)? {
             return Ok(false);
         }
-        match waitid(WaitId::PidFd(self.pidfd.as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG) {
+        match waitid(
+            WaitId::PidFd(self.pidfd.as_fd()),
+            WaitIdOptions::EXITED | WaitIdOptions::NOHANG,
+        ) {
             Ok(_) | Err(rustix::io::Errno::CHILD) => Ok(true),
             Err(errno) => Err(errno.into()),
         }
@@ -84,14 +89,15 @@ fn start_ticks(pid: i32) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::ffi::OsStr;
     use std::os::unix::ffi::OsStrExt as _;
 
+    use super::*;
+
     #[test]
     fn detects_pid_reuse() {
-        let me =
-            ProcessId::of(i32::try_from(std::process::id()).expect("a pid")).expect("own process exists");
+        let me = ProcessId::of(i32::try_from(std::process::id()).expect("a pid"))
+            .expect("own process exists");
         assert!(ProcessHandle::open(me).expect("open").is_some());
         let earlier = ProcessId { start_ticks: me.start_ticks - 1, ..me };
         assert!(ProcessHandle::open(earlier).expect("open").is_none());
@@ -120,8 +126,13 @@ mod tests {
         process.kill().expect("kill");
         assert!(process.wait(Duration::from_secs(5)).expect("wait"));
         assert_eq!(ProcessId::of(id.pid), None, "the child was not reaped");
-        let recycled =
-            ProcessHandle { id: ProcessId { pid: std::process::id().cast_signed(), ..id }, ..process };
-        assert!(recycled.open_netns().is_err(), "opened the namespace of a process that reused the PID");
+        let recycled = ProcessHandle {
+            id: ProcessId { pid: std::process::id().cast_signed(), ..id },
+            ..process
+        };
+        assert!(
+            recycled.open_netns().is_err(),
+            "opened the namespace of a process that reused the PID"
+        );
     }
 }

@@ -1,9 +1,9 @@
-//! Executes a container's command in a forked process, applying its user, rlimits, capabilities and seccomp
-//! filters.
+//! Executes a container's command in a forked process, applying its user, rlimits, capabilities and
+//! seccomp filters.
 //!
-//! Used by init and the exec helper, inside the container's namespaces. [`ResolvedCommand::resolve`] performs the
-//! lookups that can fail because of the workload. [`ResolvedCommand::execute`] drops privileges in the required order
-//! and execs.
+//! Used by init and the exec helper, inside the container's namespaces.
+//! [`ResolvedCommand::resolve`] performs the lookups that can fail because of the workload.
+//! [`ResolvedCommand::execute`] drops privileges in the required order and execs.
 
 mod command;
 mod privileges;
@@ -14,21 +14,20 @@ use std::ffi::CString;
 use std::io;
 
 use caps::{Capability, CapsHashSet};
+pub use command::command_candidates;
+pub(crate) use command::{CommandError, c_strings};
+use dray_linux::error::{OsContext, OsError};
+use dray_migration::chain;
 use nix::unistd::{Gid, Uid, chdir, execve, setgroups, setresgid, setresuid};
 use oci_spec::runtime::{LinuxSeccomp, PosixRlimit, Process};
+pub use privileges::missing_file_capabilities;
 use rustix::io::Errno;
 use thiserror::Error;
+pub(crate) use user::Identity;
+pub use user::{UserError, user_ids};
 
 use crate::protocol::{Refusal, SETUP_FAILED};
 use crate::security::{SeccompError, SeccompFilter};
-use dray_linux::error::{OsContext, OsError};
-use dray_migration::chain;
-
-pub use command::command_candidates;
-pub(crate) use command::{CommandError, c_strings};
-pub use privileges::missing_file_capabilities;
-pub(crate) use user::Identity;
-pub use user::{UserError, user_ids};
 
 /// An error from resolving or executing a container's command.
 #[derive(Debug, Error)]
@@ -56,7 +55,9 @@ impl From<LaunchError> for Refusal {
             LaunchError::Command(error) => error.exit_code(),
             LaunchError::Execute(_) => 126,
             LaunchError::User(_) | LaunchError::Setting(_) => SETUP_FAILED,
-            LaunchError::Seccomp(_) | LaunchError::Privileges(_) => return Self::Failed { message },
+            LaunchError::Seccomp(_) | LaunchError::Privileges(_) => {
+                return Self::Failed { message };
+            }
         };
         Self::Program { message, code }
     }
@@ -78,8 +79,8 @@ pub(crate) struct ResolvedCommand {
 }
 
 impl ResolvedCommand {
-    /// Resolves the user and executable in the container's root filesystem, which must already be the calling
-    /// process's root directory. `user` overrides the numeric UID and GID in `process`.
+    /// Resolves the user and executable in the container's root filesystem, which must already be
+    /// the calling process's root directory. `user` overrides the numeric UID and GID in `process`.
     pub(crate) fn resolve(
         process: &Process,
         user: Option<&str>,
@@ -90,7 +91,8 @@ impl ResolvedCommand {
             None => Identity::from_spec(process.user()),
         };
         let mut env = process.env().clone().unwrap_or_default();
-        if let Some(home) = identity.home.as_ref().filter(|_| !env.iter().any(|var| var.starts_with("HOME=")))
+        if let Some(home) =
+            identity.home.as_ref().filter(|_| !env.iter().any(|var| var.starts_with("HOME=")))
         {
             env.push(format!("HOME={home}"));
         }
@@ -121,9 +123,10 @@ impl ResolvedCommand {
         execve(&self.path, &self.args, &self.env).map_err(|errno| self.cannot_execute(errno))
     }
 
-    /// Drops privileges in a fixed order. Rlimits and the bounding set require root. The user changes before
-    /// the other capability sets are applied, because a UID change clears them. Without no-new-privileges,
-    /// installing seccomp requires `CAP_SYS_ADMIN`, so it happens before capabilities are dropped.
+    /// Drops privileges in a fixed order. Rlimits and the bounding set require root. The user
+    /// changes before the other capability sets are applied, because a UID change clears them.
+    /// Without no-new-privileges, installing seccomp requires `CAP_SYS_ADMIN`, so it happens before
+    /// capabilities are dropped.
     fn drop_privileges(&self) -> Result<(), LaunchError> {
         self.rlimits.iter().try_for_each(privileges::apply_rlimit).map_err(LaunchError::Setting)?;
         if !self.no_new_privileges {
@@ -132,7 +135,8 @@ impl ResolvedCommand {
         self.capabilities.drop_bounding().context("drop capabilities from the bounding set")?;
         self.become_user().context("change user and groups")?;
         self.capabilities.apply_non_bounding().context("set capabilities")?;
-        // Change directory after switching users, so that access is checked for the container's user.
+        // Change directory after switching users, so that access is checked for the container's
+        // user.
         enter_directory(&self.directory)
             .path_context("change to working directory", &self.directory)
             .map_err(LaunchError::Setting)?;
@@ -169,24 +173,27 @@ impl ResolvedCommand {
     }
 }
 
-/// Changes to the working directory and verifies that it is inside the container. A path can escape through a
-/// descriptor (`/proc/self/fd/5`) or another process, in which case `getcwd` finds no path from the root.
+/// Changes to the working directory and verifies that it is inside the container. A path can escape
+/// through a descriptor (`/proc/self/fd/5`) or another process, in which case `getcwd` finds no
+/// path from the root.
 fn enter_directory(path: &str) -> io::Result<()> {
     chdir(path)?;
     match rustix::process::getcwd(Vec::new()) {
         Ok(name) if name.to_bytes().starts_with(b"/") => Ok(()),
         // The kernel returns "(unreachable)/...", which libc turns into ENOENT.
-        Ok(_) | Err(Errno::NOENT) => {
-            Err(io::Error::new(io::ErrorKind::PermissionDenied, "directory is outside the container"))
-        }
+        Ok(_) | Err(Errno::NOENT) => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "directory is outside the container",
+        )),
         Err(errno) => Err(errno.into()),
     }
 }
 
 /// Converts a capability set from the OCI spec.
 pub(crate) fn capability_set(set: Option<&oci_spec::runtime::Capabilities>) -> CapsHashSet {
-    let name =
-        |capability: &oci_spec::runtime::Capability| format!("CAP_{capability}").parse::<Capability>().ok();
+    let name = |capability: &oci_spec::runtime::Capability| {
+        format!("CAP_{capability}").parse::<Capability>().ok()
+    };
     set.into_iter().flatten().filter_map(name).collect()
 }
 
@@ -208,7 +215,8 @@ mod tests {
             enter_directory("/proc/self").expect("an ordinary directory");
             let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
             let elsewhere = open_tree(CWD, "/usr", flags).expect("a detached mount");
-            enter_directory(&format!("/proc/self/fd/{}", elsewhere.as_raw_fd())).expect_err("refused")
+            enter_directory(&format!("/proc/self/fd/{}", elsewhere.as_raw_fd()))
+                .expect_err("refused")
         };
         let refused = std::thread::spawn(enter).join().expect("a result");
         assert_eq!(refused.to_string(), "directory is outside the container");

@@ -1,5 +1,5 @@
-//! Lists a container's processes and their usage from the host's `/proc`, without running anything in the
-//! container.
+//! Lists a container's processes and their usage from the host's `/proc`, without running anything
+//! in the container.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -10,7 +10,8 @@ use crate::cgroup::{Cgroup, CgroupError, IoUsage};
 
 /// Maximum number of bytes read from a process's command line.
 const COMMAND_BYTES_MAX: u64 = 512;
-/// Maximum number of bytes read from `/proc/<pid>/status`. A long group list may precede the PID lines.
+/// Maximum number of bytes read from `/proc/<pid>/status`. A long group list may precede the PID
+/// lines.
 const STATUS_BYTES_MAX: u64 = 1 << 20;
 
 /// One process of a container.
@@ -18,7 +19,8 @@ const STATUS_BYTES_MAX: u64 = 1 << 20;
 pub struct ProcessInfo {
     /// The PID in the container's PID namespace.
     pub pid: u32,
-    /// The parent's PID in the container's PID namespace, or zero if the parent is outside the container.
+    /// The parent's PID in the container's PID namespace, or zero if the parent is outside the
+    /// container.
     pub parent: u32,
     /// The effective UID inside the container.
     pub uid: u32,
@@ -48,8 +50,8 @@ impl Cgroup {
         Ok(all)
     }
 
-    /// Sums the disk I/O of the container's processes and their reaped children. A fallback for nodes without
-    /// cgroup I/O accounting.
+    /// Sums the disk I/O of the container's processes and their reaped children. A fallback for
+    /// nodes without cgroup I/O accounting.
     #[must_use]
     pub fn process_io(&self) -> Option<IoUsage> {
         let each = self.open_processes().ok()?.filter_map(|process| process.io().ok());
@@ -71,13 +73,17 @@ impl Cgroup {
     }
 }
 
-/// Returns the host PID of a process's parent and the process's details, or `None` if it has exited.
+/// Returns the host PID of a process's parent and the process's details, or `None` if it has
+/// exited.
 fn read_process(process: &Process) -> Option<(i32, ProcessInfo)> {
     let stat = process.stat().ok()?;
     let status = read_proc_file(process, "status", STATUS_BYTES_MAX)?;
-    let numbers = |key| Some(status.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace());
-    let command =
-        read_proc_file(process, "cmdline", COMMAND_BYTES_MAX)?.replace('\0', " ").trim_end().to_owned();
+    let numbers =
+        |key| Some(status.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace());
+    let command = read_proc_file(process, "cmdline", COMMAND_BYTES_MAX)?
+        .replace('\0', " ")
+        .trim_end()
+        .to_owned();
     let facts = ProcessInfo {
         pid: numbers("NSpid:")?.next_back()?.parse().ok()?,
         parent: 0,
@@ -106,8 +112,8 @@ fn to_container_id(map: &str, id: u32) -> Option<u32> {
     })
 }
 
-/// Reads a `/proc/<pid>` file as lossy UTF-8. The `procfs` parsers fail on non-UTF-8 process names, which
-/// would let a process hide from the process list.
+/// Reads a `/proc/<pid>` file as lossy UTF-8. The `procfs` parsers fail on non-UTF-8 process names,
+/// which would let a process hide from the process list.
 fn read_proc_file(process: &Process, file: &str, bytes_max: u64) -> Option<String> {
     let mut bytes = Vec::new();
     process.open_relative(file).ok()?.take(bytes_max).read_to_end(&mut bytes).ok()?;

@@ -1,24 +1,24 @@
-//! The protocol between the node agent and a container's shim. Each message is JSON in one `SOCK_SEQPACKET`
-//! packet ([`super::channel`]).
+//! The protocol between the node agent and a container's shim. Each message is JSON in one
+//! `SOCK_SEQPACKET` packet ([`super::channel`]).
 //!
-//! A connection carries one request and its reply. After [`ShimRequest::Subscribe`] the shim sends [`ShimEvent`]s instead,
-//! until either side closes the connection.
+//! A connection carries one request and its reply. After [`ShimRequest::Subscribe`] the shim sends
+//! [`ShimEvent`]s instead, until either side closes the connection.
 
-use crate::id::InstanceId;
-use dray_migration::locks::HeldLock;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
-use thiserror::Error;
 
+use dray_linux::error::OsError;
 use dray_migration::chain;
 use dray_migration::dump::CriuLogLevel;
+use dray_migration::locks::HeldLock;
 use dray_migration::restore::TcpRestoreMode;
 use dray_migration::verify::VerifyMode;
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
+use crate::id::InstanceId;
 use crate::state::{ContainerExit, RestoreHook, ShimState};
-use dray_linux::error::OsError;
 
 /// File name of the Unix socket of a container's shim, in the container's runtime directory.
 pub(crate) const SOCKET_FILE: &str = "shim.sock";
@@ -35,27 +35,30 @@ pub(crate) const SETUP_FAILED: i32 = 125;
 pub(crate) enum ShimRequest {
     /// Return the container's state.
     Status,
-    /// Stream a [`ShimEvent`] for every change of the container's state, starting with the current state.
+    /// Stream a [`ShimEvent`] for every change of the container's state, starting with the current
+    /// state.
     Subscribe,
-    /// Stream the container's output on this connection ([`crate::shim::attached`]). The reply carries the
-    /// container's stdin descriptor, if there is one.
+    /// Stream the container's output on this connection ([`crate::shim::attached`]). The reply
+    /// carries the container's stdin descriptor, if there is one.
     Attach,
-    /// Create the container's cgroup, namespaces and root filesystem from `spec.json`, and keep its init
-    /// process waiting for [`ShimRequest::Start`].
+    /// Create the container's cgroup, namespaces and root filesystem from `spec.json`, and keep its
+    /// init process waiting for [`ShimRequest::Start`].
     Create,
     /// Prepare a restore: create the cgroup and mounts and start CRIU, but no container process.
     Prepare(RestoreParams),
-    /// Attach the mounts of [`crate::Bundle::filesystems`], which come with the request, for the restore.
+    /// Attach the mounts of [`crate::Bundle::filesystems`], which come with the request, for the
+    /// restore.
     Stage {
         /// The source's permit, if these are the source's own mounts ([`crate::Handover`]).
         permit: Option<PathBuf>,
     },
-    /// Create a blank init for a pre-restore ([`crate::init::InitProgram::Blank`]), on the attached mounts
-    /// of [`crate::Bundle::filesystems`]. CRIU keeps waiting.
+    /// Create a blank init for a pre-restore ([`crate::init::InitProgram::Blank`]), on the attached
+    /// mounts of [`crate::Bundle::filesystems`]. CRIU keeps waiting.
     CreateBlank,
     /// Kill the blank init and all that was built from it, so that CRIU can restore the container.
     DiscardBlank,
-    /// Take over the complete, frozen processes of a pre-restore, and wait at [`RestoreHook::PostRestore`].
+    /// Take over the complete, frozen processes of a pre-restore, and wait at
+    /// [`RestoreHook::PostRestore`].
     AdoptBlank {
         /// The file locks that the original still holds.
         locks: Vec<HeldLock>,
@@ -70,8 +73,8 @@ pub(crate) enum ShimRequest {
     Signal { signal: i32 },
     /// Kill all processes in the container, including frozen ones.
     KillAll,
-    /// Hand control of the container's cgroup freezer to the agent: until [`ShimRequest::Resume`], renewing
-    /// the container's lease (the node's right to run it) doesn't thaw it.
+    /// Hand control of the container's cgroup freezer to the agent: until [`ShimRequest::Resume`],
+    /// renewing the container's lease (the node's right to run it) doesn't thaw it.
     Hold,
     /// Freeze the container until [`ShimRequest::Resume`].
     Pause,
@@ -80,21 +83,21 @@ pub(crate) enum ShimRequest {
     Resume,
     /// Flush the frozen container's output to its log, and save incomplete lines next to the log.
     FlushOutput,
-    /// Set the time at which the container's lease (the node's right to run it) expires and the container is
-    /// frozen. A time in the past freezes it immediately.
+    /// Set the time at which the container's lease (the node's right to run it) expires and the
+    /// container is frozen. A time in the past freezes it immediately.
     Lease {
-        /// When the container's lease expires, in milliseconds since boot ([`dray_linux::clock::boot_ms`]).
-        /// `None` means no expiry.
+        /// When the container's lease expires, in milliseconds since boot
+        /// ([`dray_linux::clock::boot_ms`]). `None` means no expiry.
         until_ms: Option<u64>,
     },
-    /// Restore the container with CRIU, using the memory pages in the attached file descriptors. The
-    /// container's shim replies immediately and reports progress through [`ShimEvent`]s.
+    /// Restore the container with CRIU, using the memory pages in the attached file descriptors.
+    /// The container's shim replies immediately and reports progress through [`ShimEvent`]s.
     Restore {
         /// The pre-copied memfds and deleted files. Their descriptors are attached last.
         memfds: Vec<dray_migration::pages::MemfdOrigin>,
     },
-    /// Hand this connection to the container's pager (userfaultfd handler), which uses it to request missing
-    /// memory pages from the agent (`dray_migration::pager::supply`).
+    /// Hand this connection to the container's pager (userfaultfd handler), which uses it to
+    /// request missing memory pages from the agent (`dray_migration::pager::supply`).
     SupplyPages,
     /// Reply to the hook at which a CRIU restore is waiting.
     HookReply {
@@ -156,8 +159,8 @@ pub enum Refusal {
     Program {
         /// A user-facing message, for example `command not found in image: foo`.
         message: String,
-        /// The shell-style exit code: 127 for a missing command, 126 for one that can't be executed, else
-        /// 125.
+        /// The shell-style exit code: 127 for a missing command, 126 for one that can't be
+        /// executed, else 125.
         code: i32,
     },
     /// The request failed because of a problem on the node.
@@ -205,7 +208,8 @@ pub enum ShimEvent {
     Exited { exit: ContainerExit },
     /// The container's lease (the node's right to run it) expired, and the container is frozen.
     Fenced,
-    /// The container's expired lease (the node's right to run it) was renewed, and the container is thawed.
+    /// The container's expired lease (the node's right to run it) was renewed, and the container is
+    /// thawed.
     Unfenced,
     /// The CRIU restore is waiting at a hook for the agent's reply.
     Held {
@@ -218,7 +222,8 @@ pub enum ShimEvent {
         /// The host PID of the container's init.
         pid: i32,
     },
-    /// All memory pages of the restored container are loaded. This may arrive before [`ShimEvent::Restored`].
+    /// All memory pages of the restored container are loaded. This may arrive before
+    /// [`ShimEvent::Restored`].
     PagesLoaded {
         /// The number of memory pages loaded into the restored container.
         pages: u64,
@@ -244,8 +249,8 @@ pub enum RequestError {
         #[source]
         cause: io::Error,
     },
-    /// Sending the request to the container's shim or receiving a valid reply failed. The shim may still be
-    /// alive.
+    /// Sending the request to the container's shim or receiving a valid reply failed. The shim may
+    /// still be alive.
     #[error("failed to communicate with the shim of {instance}")]
     Transport {
         instance: InstanceId,

@@ -1,8 +1,8 @@
 //! Removes container-written directory trees of any depth.
 //!
-//! A container can nest directories deeply enough to exhaust the stack or the descriptor limit. The traversal
-//! is therefore iterative and keeps only the deepest directories open, reopening their ancestors through
-//! `..`.
+//! A container can nest directories deeply enough to exhaust the stack or the descriptor limit. The
+//! traversal is therefore iterative and keeps only the deepest directories open, reopening their
+//! ancestors through `..`.
 
 use std::collections::VecDeque;
 use std::ffi::{CStr, CString};
@@ -17,15 +17,15 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::path::Arg;
 
-/// Maximum number of directories held open. A reopened directory is read again from the start, so a low value
-/// is slower.
+/// Maximum number of directories held open. A reopened directory is read again from the start, so a
+/// low value is slower.
 const OPEN_DIRS_MAX: usize = 32;
 
 const DIRECTORY: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Recursively removes a directory without crossing mount points. Does nothing if the directory does not
-/// exist.
+/// Recursively removes a directory without crossing mount points. Does nothing if the directory
+/// does not exist.
 ///
 /// # Errors
 /// Fails if `path` is not a directory or an entry cannot be removed. The call can be retried.
@@ -71,11 +71,15 @@ struct Level {
 impl Level {
     fn new(directory: OwnedFd) -> Result<Self, Errno> {
         let stat = fstat(&directory)?;
-        Ok(Self { entries: Dir::new(directory)?, identity: (stat.st_dev, stat.st_ino), child: None })
+        Ok(Self {
+            entries: Dir::new(directory)?,
+            identity: (stat.st_dev, stat.st_ino),
+            child: None,
+        })
     }
 
-    /// Removes this directory's entries until it reaches a non-empty subdirectory, which it opens and
-    /// returns.
+    /// Removes this directory's entries until it reaches a non-empty subdirectory, which it opens
+    /// and returns.
     fn clear(&mut self) -> Result<Option<Self>, Errno> {
         if let Some(emptied) = self.child.take() {
             remove(self.entries.fd()?, &emptied, AtFlags::REMOVEDIR)?;
@@ -83,7 +87,9 @@ impl Level {
         while let Some(entry) = self.entries.read() {
             let entry = entry?;
             let name = entry.file_name();
-            if matches!(name.to_bytes(), b"." | b"..") || self.remove_entry(name, entry.file_type())? {
+            if matches!(name.to_bytes(), b"." | b"..")
+                || self.remove_entry(name, entry.file_type())?
+            {
                 continue;
             }
             let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
@@ -111,9 +117,11 @@ impl Level {
         }
     }
 
-    /// Reopens the parent directory and verifies its `identity`, so that no other directory is emptied.
+    /// Reopens the parent directory and verifies its `identity`, so that no other directory is
+    /// emptied.
     fn parent(&self, identity: (u64, u64)) -> Result<Self, Errno> {
-        let parent = Self::new(openat(self.entries.fd()?.as_fd(), "..", DIRECTORY, Mode::empty())?)?;
+        let parent =
+            Self::new(openat(self.entries.fd()?.as_fd(), "..", DIRECTORY, Mode::empty())?)?;
         // A mismatch means that the directory was moved.
         if parent.identity == identity { Ok(parent) } else { Err(Errno::STALE) }
     }

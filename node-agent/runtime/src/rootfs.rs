@@ -1,8 +1,8 @@
-//! Creates a container's mounts from the host as detached mounts: overlayfs root, tmpfs, bind and cgroup
-//! mounts.
+//! Creates a container's mounts from the host as detached mounts: overlayfs root, tmpfs, bind and
+//! cgroup mounts.
 //!
-//! Runs as host root and returns file descriptors. The container's init process attaches them in its mount
-//! namespace, and a restore attaches them where CRIU expects them.
+//! Runs as host root and returns file descriptors. The container's init process attaches them in
+//! its mount namespace, and a restore attaches them where CRIU expects them.
 
 use std::ffi::OsStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -10,6 +10,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use dray_linux::error::{OsContext, OsError};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use rustix::io::Errno;
 use rustix::mount::{
@@ -26,7 +27,6 @@ use crate::mounts::{BindOptions, KernelFs, MountKind, MountPlan, MountPlanError,
 use crate::overlay::{Layer, Overlay, OverlayError};
 use crate::state::MountBacking;
 use crate::sys::{MountAttr, MountDepth, mount_setattr};
-use dray_linux::error::{OsContext, OsError};
 
 /// An error from preparing a container's mounts.
 #[derive(Debug, Error)]
@@ -44,7 +44,8 @@ pub(crate) enum RootfsError {
 }
 
 /// Mount attributes for filesystems that contain no executables or devices.
-const NOSUID_NODEV_NOEXEC: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
+const NOSUID_NODEV_NOEXEC: u64 =
+    libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
 /// One mount to set up under the container's root.
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,8 +60,8 @@ pub(crate) struct MountStep {
 pub(crate) enum MountAction {
     /// Attach a detached mount that the shim (the container's parent process) has prepared.
     Attach(MountBacking),
-    /// Create a kernel filesystem, such as procfs. The container's init process must do this itself, because
-    /// the filesystem is tied to one of its namespaces.
+    /// Create a kernel filesystem, such as procfs. The container's init process must do this
+    /// itself, because the filesystem is tied to one of its namespaces.
     Create {
         fs: KernelFs,
         /// `MOUNT_ATTR_*` flags.
@@ -69,8 +70,8 @@ pub(crate) enum MountAction {
     },
 }
 
-/// The ordered steps that set up the mounts under a container's root, with one detached mount for each
-/// [`MountAction::Attach`] step.
+/// The ordered steps that set up the mounts under a container's root, with one detached mount for
+/// each [`MountAction::Attach`] step.
 #[derive(Debug, Default)]
 pub(crate) struct MountSteps {
     pub steps: Vec<MountStep>,
@@ -91,11 +92,13 @@ pub(crate) struct Rootfs {
     pub root: OwnedFd,
     /// The mounts under the container's root directory.
     pub submounts: MountSteps,
-    /// An empty read-only directory, which is mounted over directories that the container must not see.
+    /// An empty read-only directory, which is mounted over directories that the container must not
+    /// see.
     pub empty: OwnedFd,
 }
 
-/// Prepares the mounts of the container that `bundle` describes, idmapped to the user namespace `userns`.
+/// Prepares the mounts of the container that `bundle` describes, idmapped to the user namespace
+/// `userns`.
 pub(crate) fn prepare(
     bundle: &Bundle,
     userns: Option<BorrowedFd<'_>>,
@@ -116,13 +119,14 @@ pub(crate) fn prepare_volumes(
     prepare_steps(bundle, userns, MountPlan::is_volume)
 }
 
-/// Prepares the mounts of a restored container whose contents don't migrate, and the empty directory that
-/// is mounted over masked paths.
+/// Prepares the mounts of a restored container whose contents don't migrate, and the empty
+/// directory that is mounted over masked paths.
 pub(crate) fn prepare_early(
     bundle: &Bundle,
     userns: Option<BorrowedFd<'_>>,
 ) -> Result<(MountSteps, OwnedFd), RootfsError> {
-    let steps = prepare_steps(bundle, userns, |plan| !plan.is_volume() && plan.kind != MountKind::Tmpfs)?;
+    let steps =
+        prepare_steps(bundle, userns, |plan| !plan.is_volume() && plan.kind != MountKind::Tmpfs)?;
     Ok((steps, empty_dir(bundle)?))
 }
 
@@ -146,8 +150,14 @@ fn prepare_steps(
 }
 
 fn empty_dir(bundle: &Bundle) -> Result<OwnedFd, RootfsError> {
-    let data = [("mode".to_owned(), Some("555".to_owned())), ("size".to_owned(), Some("4k".to_owned()))];
-    tmpfs(Path::new("(masked)"), &data, libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC, bundle.root_id())
+    let data =
+        [("mode".to_owned(), Some("555".to_owned())), ("size".to_owned(), Some("4k".to_owned()))];
+    tmpfs(
+        Path::new("(masked)"),
+        &data,
+        libc::MOUNT_ATTR_RDONLY | NOSUID_NODEV_NOEXEC,
+        bundle.root_id(),
+    )
 }
 
 fn prepare_mount(
@@ -159,18 +169,24 @@ fn prepare_mount(
     let owner = bundle.root_id();
     let mount = match &plan.kind {
         MountKind::Kernel(fs) => {
-            let action = MountAction::Create { fs: *fs, attributes: plan.attributes, data: plan.data };
+            let action =
+                MountAction::Create { fs: *fs, attributes: plan.attributes, data: plan.data };
             steps.steps.push(MountStep { destination: plan.destination, action });
             return Ok(());
         }
-        MountKind::Cgroup if bundle.delegates_cgroup() => {
-            bind(bundle.cgroup.v2_dir()?, BindOptions::default(), MountAttr::set(NOSUID_NODEV_NOEXEC))?
-        }
+        MountKind::Cgroup if bundle.delegates_cgroup() => bind(
+            bundle.cgroup.v2_dir()?,
+            BindOptions::default(),
+            MountAttr::set(NOSUID_NODEV_NOEXEC),
+        )?,
         MountKind::Cgroup => return cgroup_mounts(&bundle.cgroup, &plan, owner, steps),
         MountKind::Tmpfs => {
-            let own = bundle.filesystems().into_iter().find(|own| own.tmpfs.as_ref() == Some(&plan));
+            let own =
+                bundle.filesystems().into_iter().find(|own| own.tmpfs.as_ref() == Some(&plan));
             clone_mount(
-                &own.ok_or(Errno::NOENT).path_context("find the tmpfs for", &plan.destination)?.mount,
+                &own.ok_or(Errno::NOENT)
+                    .path_context("find the tmpfs for", &plan.destination)?
+                    .mount,
             )?
         }
         MountKind::Devices => devices(bundle, &plan)?,
@@ -183,8 +199,12 @@ fn prepare_mount(
     Ok(())
 }
 
-/// Mounts the overlayfs of the container image's layers and the writable layer, idmapped to `userns`.
-pub(crate) fn overlay(bundle: &Bundle, userns: Option<BorrowedFd<'_>>) -> Result<OwnedFd, RootfsError> {
+/// Mounts the overlayfs of the container image's layers and the writable layer, idmapped to
+/// `userns`.
+pub(crate) fn overlay(
+    bundle: &Bundle,
+    userns: Option<BorrowedFd<'_>>,
+) -> Result<OwnedFd, RootfsError> {
     create_dir(&bundle.upper_dir(), 0o755)?;
     create_dir(&bundle.work_dir(), 0o700)?;
     let layer = |path: &PathBuf, attr| {
@@ -209,8 +229,10 @@ pub(crate) fn clone_mount(path: &Path) -> Result<OwnedFd, OsError> {
 
 /// Creates a detached bind mount of `path`.
 fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, OsError> {
-    let depth = if options.recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
-    let resolve = if options.no_symlinks { ResolveFlags::NO_SYMLINKS } else { ResolveFlags::empty() };
+    let depth =
+        if options.recursive { OpenTreeFlags::AT_RECURSIVE } else { OpenTreeFlags::empty() };
+    let resolve =
+        if options.no_symlinks { ResolveFlags::NO_SYMLINKS } else { ResolveFlags::empty() };
     let source = openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), resolve);
     let source = source.path_context("open", path)?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
@@ -218,8 +240,12 @@ fn bind(path: &Path, options: BindOptions, attr: MountAttr) -> Result<OwnedFd, O
         | OpenTreeFlags::AT_EMPTY_PATH
         | depth;
     let mount = open_tree(source, "", flags).path_context("open", path)?;
-    mount_setattr(mount.as_fd(), MountAttr { propagation: libc::MS_PRIVATE, ..attr }, MountDepth::Tree)
-        .path_context("set mount attributes on", path)?;
+    mount_setattr(
+        mount.as_fd(),
+        MountAttr { propagation: libc::MS_PRIVATE, ..attr },
+        MountDepth::Tree,
+    )
+    .path_context("set mount attributes on", path)?;
     Ok(mount)
 }
 
@@ -253,9 +279,13 @@ pub(crate) fn tmpfs(
     Ok(make().path_context("create a tmpfs for", destination)?)
 }
 
-/// Sets filesystem-specific mount options. `uid` and `gid` are container IDs, so they are shifted by `base`
-/// into the host range.
-pub(crate) fn set_data(context: &OwnedFd, data: &[(String, Option<String>)], base: u32) -> Result<(), Errno> {
+/// Sets filesystem-specific mount options. `uid` and `gid` are container IDs, so they are shifted
+/// by `base` into the host range.
+pub(crate) fn set_data(
+    context: &OwnedFd,
+    data: &[(String, Option<String>)],
+    base: u32,
+) -> Result<(), Errno> {
     for (key, value) in data {
         match (key.as_str(), value) {
             ("uid" | "gid", Some(id)) => {
@@ -276,13 +306,18 @@ pub(crate) fn attribute_flags(attributes: u64) -> MountAttrFlags {
 
 fn devices(bundle: &Bundle, plan: &MountPlan) -> Result<OwnedFd, RootfsError> {
     let mount = tmpfs(&plan.destination, &plan.data, plan.attributes, bundle.root_id())?;
-    let extra = bundle.spec.linux().as_ref().and_then(|linux| linux.devices().as_deref()).unwrap_or_default();
+    let extra = bundle
+        .spec
+        .linux()
+        .as_ref()
+        .and_then(|linux| linux.devices().as_deref())
+        .unwrap_or_default();
     populate_dev(mount.as_fd(), extra, bundle.root_id())?;
     Ok(mount)
 }
 
-/// Prepares read-only mounts of the container's cgroup: the v2 directory itself, or a tmpfs with one
-/// directory per v1 hierarchy.
+/// Prepares read-only mounts of the container's cgroup: the v2 directory itself, or a tmpfs with
+/// one directory per v1 hierarchy.
 fn cgroup_mounts(
     cgroup: &Cgroup,
     plan: &MountPlan,
@@ -295,15 +330,16 @@ fn cgroup_mounts(
         push(plan.destination.clone(), bind(&only.dir, BindOptions::default(), attr)?);
         return Ok(());
     }
-    // Hide `devices` and `blkio`: their use varies by node, and a container must have the same mounts on
-    // every node.
+    // Hide `devices` and `blkio`: their use varies by node, and a container must have the same
+    // mounts on every node.
     let shown = cgroup
         .hierarchies
         .iter()
         .filter(|h| !matches!(h.controllers[..], [Controller::Devices | Controller::Io]));
     let named: Vec<(&Hierarchy, &OsStr)> =
         shown.filter_map(|h| Some((h, h.mount_point.file_name()?))).collect();
-    let data = [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
+    let data =
+        [("mode".to_owned(), Some("755".to_owned())), ("size".to_owned(), Some("64k".to_owned()))];
     let directory = tmpfs(&plan.destination, &data, NOSUID_NODEV_NOEXEC, owner)?;
     for (_, name) in &named {
         let made = mkdirat(&directory, *name, Mode::from_raw_mode(0o555));

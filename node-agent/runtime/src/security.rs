@@ -3,15 +3,14 @@
 mod filter;
 mod profile;
 
-use oci_spec::runtime::{Capabilities, Capability};
-
 pub(crate) use filter::{SeccompError, SeccompFilter};
+use oci_spec::runtime::{Capabilities, Capability};
 pub use profile::default_seccomp;
 pub(crate) use profile::{allows_rseq, with_rseq, without_pidfds};
 
-/// The default capabilities of a container in its user namespace. These are Docker's defaults minus `MKNOD`
-/// (could create host devices without a user namespace), `AUDIT_WRITE` (could write to the host's audit log)
-/// and `NET_RAW` (could spoof other containers). Ping works without them.
+/// The default capabilities of a container in its user namespace. These are Docker's defaults minus
+/// `MKNOD` (could create host devices without a user namespace), `AUDIT_WRITE` (could write to the
+/// host's audit log) and `NET_RAW` (could spoof other containers). Ping works without them.
 #[must_use]
 pub fn default_capabilities() -> Capabilities {
     [
@@ -54,5 +53,7 @@ pub fn default_masked_paths() -> Vec<String> {
 /// Paths through which a container could modify the host, which are read-only by default.
 #[must_use]
 pub fn default_readonly_paths() -> Vec<String> {
-    ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"].map(str::to_owned).into()
+    ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"]
+        .map(str::to_owned)
+        .into()
 }

@@ -1,8 +1,9 @@
 //! The shim: the small process that is a container's parent and outlives the agent.
 //!
-//! The shim is a single-threaded `poll` loop. It owns the container's output pipes and log, reaps init and
-//! records its exit, freezes the container when its lease expires, and serves agent requests on a socket. It
-//! makes no cluster decisions and deletes nothing: the agent inspects and removes exited containers.
+//! The shim is a single-threaded `poll` loop. It owns the container's output pipes and log, reaps
+//! init and records its exit, freezes the container when its lease expires, and serves agent
+//! requests on a socket. It makes no cluster decisions and deletes nothing: the agent inspects and
+//! removes exited containers.
 //!
 //! If the shim dies, its container is killed, because nothing else could freeze it on lease expiry.
 
@@ -20,29 +21,28 @@ mod restore;
 mod secondary;
 mod timer;
 
-use crate::bundle::{Bundle, SPEC_FILE};
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use rustix::event::{PollFd, PollFlags, poll};
-use thiserror::Error;
-
-use crate::sys::{survive_signal, take_stdin};
-use dray_migration::chain;
-
-use crate::channel::{Channel, accept};
-use crate::protocol::{ShimEvent, ShimReply};
-use crate::state::{ContainerPhase, ProcessId, ShimState, write_state};
 use create::StartGate;
 use dray_linux::error::{OsContext, OsError};
+use dray_migration::chain;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use output::ContainerIo;
 use paging::Paging;
 use restore::{PendingRestore, SharedFiles};
+use rustix::event::{PollFd, PollFlags, poll};
+use thiserror::Error;
 use timer::Timer;
+
+use crate::bundle::{Bundle, SPEC_FILE};
+use crate::channel::{Channel, accept};
+use crate::protocol::{ShimEvent, ShimReply};
+use crate::state::{ContainerPhase, ProcessId, ShimState, write_state};
+use crate::sys::{survive_signal, take_stdin};
 
 /// Maximum number of accepted connections that have not sent their request yet.
 const PEERS_MAX: usize = 32;
@@ -50,7 +50,9 @@ const PEERS_MAX: usize = 32;
 /// A fatal error in the shim (a container's parent process).
 #[derive(Debug, Error)]
 pub(crate) enum ShimError {
-    #[error("usage: shim --instance-dir DIR --run-dir DIR, with a listening socket as standard input")]
+    #[error(
+        "usage: shim --instance-dir DIR --run-dir DIR, with a listening socket as standard input"
+    )]
     Usage,
     #[error(transparent)]
     Os(#[from] OsError),
@@ -73,7 +75,8 @@ struct Shim {
     unsynced: bool,
     /// A pidfd of the container's init, until it is reaped.
     init: Option<OwnedFd>,
-    /// Keeps the container's init process from executing its command until the container is started.
+    /// Keeps the container's init process from executing its command until the container is
+    /// started.
     gate: Option<StartGate>,
     output: Option<ContainerIo>,
     /// A prepared restore that is waiting for its checkpoint data.
@@ -106,8 +109,8 @@ enum PollEvent {
     CriuExit,
 }
 
-/// Entry point of the shim (a container's parent process), which runs until it is shut down. `args` are the
-/// arguments after `shim`.
+/// Entry point of the shim (a container's parent process), which runs until it is shut down. `args`
+/// are the arguments after `shim`.
 pub(crate) fn run(args: &[String]) -> ExitCode {
     match Shim::new(args).and_then(Shim::run_loop) {
         Ok(()) => ExitCode::SUCCESS,
@@ -118,8 +121,8 @@ pub(crate) fn run(args: &[String]) -> ExitCode {
     }
 }
 
-/// Logs an error to stderr, which is `shim.log`. Write errors are ignored, so a full disk cannot kill the
-/// shim and its container.
+/// Logs an error to stderr, which is `shim.log`. Write errors are ignored, so a full disk cannot
+/// kill the shim and its container.
 fn log_error(what: &str, error: &dyn std::error::Error) {
     let _written = writeln!(io::stderr(), "shim: {what}: {}", chain(error));
 }
@@ -165,7 +168,8 @@ impl Shim {
             shutting_down: false,
             shutdown_waiters: Vec::new(),
         };
-        // Persist the shim's PID right away, so that it can be found and killed even if it never responds.
+        // Persist the shim's PID right away, so that it can be found and killed even if it never
+        // responds.
         shim.persist_state();
         Ok(shim)
     }
@@ -190,25 +194,30 @@ impl Shim {
         Ok(())
     }
 
-    /// Runs one iteration of the shim's event loop. Also called while CRIU waits in a restore hook, so that
-    /// the shim keeps serving requests.
+    /// Runs one iteration of the shim's event loop. Also called while CRIU waits in a restore hook,
+    /// so that the shim keeps serving requests.
     fn poll_once(&mut self) -> Result<(), ShimError> {
         let ready = self.wait().context("wait for events")?;
-        // Handle the highest index first, because handling a connection may remove it from its list.
+        // Handle the highest index first, because handling a connection may remove it from its
+        // list.
         for ready in ready.into_iter().rev() {
             self.handle(ready);
         }
         Ok(())
     }
 
-    /// Blocks until an event source is ready. The caller handles the result in reverse: output before init's
-    /// exit, and peers and subscribers from last to first.
+    /// Blocks until an event source is ready. The caller handles the result in reverse: output
+    /// before init's exit, and peers and subscribers from last to first.
     fn wait(&self) -> io::Result<Vec<PollEvent>> {
         let mut sources = vec![(PollEvent::Connection, self.listener.as_fd())];
-        sources.extend(self.peers.iter().enumerate().map(|(i, peer)| (PollEvent::Peer(i), peer.as_fd())));
+        sources.extend(
+            self.peers.iter().enumerate().map(|(i, peer)| (PollEvent::Peer(i), peer.as_fd())),
+        );
         // Subscribers send nothing after subscribing, so a readable socket means a disconnect.
         let subscribers = self.subscribers.iter().enumerate();
-        sources.extend(subscribers.map(|(i, subscriber)| (PollEvent::SubscriberGone(i), subscriber.as_fd())));
+        sources.extend(
+            subscribers.map(|(i, subscriber)| (PollEvent::SubscriberGone(i), subscriber.as_fd())),
+        );
         sources.push((PollEvent::SyncDue, self.sync.as_fd()));
         sources.push((PollEvent::LeaseExpired, self.lease.as_fd()));
         sources.extend(self.init.iter().map(|init| (PollEvent::InitExit, init.as_fd())));
@@ -216,7 +225,8 @@ impl Shim {
         sources.extend(self.paging.descriptors().map(|fd| (PollEvent::Pager, fd)));
         sources.extend(self.restoring.iter().map(|criu| (PollEvent::CriuExit, criu.as_fd())));
         sources.extend(self.output.iter().map(|output| (PollEvent::Output, output.poll_fd())));
-        let mut fds: Vec<_> = sources.iter().map(|(_, fd)| PollFd::new(fd, PollFlags::IN)).collect();
+        let mut fds: Vec<_> =
+            sources.iter().map(|(_, fd)| PollFd::new(fd, PollFlags::IN)).collect();
         match poll(&mut fds, None) {
             Err(rustix::io::Errno::INTR) => return Ok(Vec::new()),
             polled => polled?,
@@ -257,7 +267,8 @@ impl Shim {
         }
     }
 
-    /// Persists the container's state. A failure is only logged, since the agent can still query the shim.
+    /// Persists the container's state. A failure is only logged, since the agent can still query
+    /// the shim.
     fn persist_state(&mut self) {
         let final_record = self.state.phase == ContainerPhase::Exited;
         let dir = if final_record { &self.dir } else { &self.run_dir };
@@ -265,8 +276,8 @@ impl Shim {
     }
 
     /// Sends an event to all subscribers. A subscriber that is not reading is disconnected and may
-    /// resubscribe to get the current state. The event loop removes it later, because list indices must stay
-    /// stable until then.
+    /// resubscribe to get the current state. The event loop removes it later, because list indices
+    /// must stay stable until then.
     fn broadcast(&mut self, event: &ShimEvent) {
         for subscriber in &self.subscribers {
             if subscriber.send(event).is_err() {
@@ -277,11 +288,13 @@ impl Shim {
     }
 }
 
-/// Takes the listening socket from stdin and detaches from the agent's session and terminal signals.
+/// Takes the listening socket from stdin and detaches from the agent's session and terminal
+/// signals.
 fn detach() -> io::Result<OwnedFd> {
     let listener = take_stdin()?;
     nix::unistd::dup2_stdin(fs::File::open("/dev/null")?)?;
-    // Fails if the shim is already a process group leader (started from a shell), which is harmless.
+    // Fails if the shim is already a process group leader (started from a shell), which is
+    // harmless.
     let _leader = nix::unistd::setsid();
     for signal in [libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
         survive_signal(signal);
@@ -292,8 +305,8 @@ fn detach() -> io::Result<OwnedFd> {
     Ok(listener)
 }
 
-/// Raises the shim's soft `RLIMIT_NOFILE`, because the pager (userfaultfd handler) holds one descriptor per
-/// restored process that still lacks memory pages. Containers get their own limits.
+/// Raises the shim's soft `RLIMIT_NOFILE`, because the pager (userfaultfd handler) holds one
+/// descriptor per restored process that still lacks memory pages. Containers get their own limits.
 fn raise_nofile_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
@@ -302,5 +315,6 @@ fn raise_nofile_limit() {
 
 fn read_spec(dir: &Path) -> Result<Bundle, OsError> {
     let path = dir.join(SPEC_FILE);
-    serde_json::from_slice(&fs::read(&path).path_context("read", &path)?).path_context("parse", &path)
+    serde_json::from_slice(&fs::read(&path).path_context("read", &path)?)
+        .path_context("parse", &path)
 }

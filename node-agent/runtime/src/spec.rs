@@ -1,23 +1,24 @@
 //! Builds an OCI runtime spec from a container image's configuration and a workload's overrides.
 
-use crate::cgroup::{CgroupLimits, DEFAULT_PIDS_LIMIT};
 use std::path::{Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
 use oci_spec::runtime::{
-    Capability, Linux, LinuxCapabilities, LinuxCpu, LinuxMemory, LinuxPids, LinuxResources, LinuxSeccomp,
-    Mount, PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, Root, Spec, get_default_mounts,
+    Capability, Linux, LinuxCapabilities, LinuxCpu, LinuxMemory, LinuxPids, LinuxResources,
+    LinuxSeccomp, Mount, PosixRlimit, PosixRlimitBuilder, PosixRlimitType, Process, Root, Spec,
+    get_default_mounts,
 };
 use thiserror::Error;
 
+use crate::cgroup::{CgroupLimits, DEFAULT_PIDS_LIMIT};
 use crate::mounts::{NO_SYMLINKS, is_reserved};
 use crate::security::{
     default_capabilities, default_masked_paths, default_readonly_paths, default_seccomp, with_rseq,
     without_pidfds,
 };
 
-/// Default `RLIMIT_NOFILE`. A node with a lower hard limit applies that instead, including to processes
-/// migrated to it.
+/// Default `RLIMIT_NOFILE`. A node with a lower hard limit applies that instead, including to
+/// processes migrated to it.
 const DEFAULT_NOFILE_LIMIT: u64 = 65_536;
 
 /// Spec annotation that keeps the container's stdin open. The OCI spec has no field for this.
@@ -28,7 +29,8 @@ pub(crate) const DELEGATE_ANNOTATION: &str = "dray.delegate-cgroup";
 
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// A workload's overrides of its container image's defaults. Fields that are `None` or empty have no effect.
+/// A workload's overrides of its container image's defaults. Fields that are `None` or empty have
+/// no effect.
 #[derive(Debug, Clone, Default)]
 pub struct SpecOverrides {
     /// Replaces the container image's entrypoint and discards the image's arguments.
@@ -60,8 +62,8 @@ pub struct SpecOverrides {
     pub allow_rseq: bool,
     /// Lets processes gain privileges through set-user-ID binaries.
     pub allow_new_privileges: bool,
-    /// OOM killer preference when the node runs out of memory, from -1000 (never killed) to 1000 (killed
-    /// first).
+    /// OOM killer preference when the node runs out of memory, from -1000 (never killed) to 1000
+    /// (killed first).
     pub oom_score_adj: Option<i32>,
     /// Lets the container create and configure cgroups below its own, which needs cgroup v2.
     pub delegate_cgroup: bool,
@@ -70,12 +72,15 @@ pub struct SpecOverrides {
 }
 
 impl SpecOverrides {
-    /// Adds what systemd needs as PID 1 if it can't mount anything (<https://systemd.io/CONTAINER_INTERFACE>).
+    /// Adds what systemd needs as PID 1 if it can't mount anything
+    /// (<https://systemd.io/CONTAINER_INTERFACE>).
     pub fn add_systemd(&mut self) {
         self.delegate_cgroup = true;
         self.block_pidfds = true;
         self.env.insert(0, "container=dray".to_owned());
-        for (path, mode) in [("/run", "mode=755"), ("/run/lock", "mode=1777"), ("/tmp", "mode=1777")] {
+        for (path, mode) in
+            [("/run", "mode=755"), ("/run/lock", "mode=1777"), ("/tmp", "mode=1777")]
+        {
             if self.mounts.iter().all(|mount| mount.destination() != Path::new(path)) {
                 let mut mount = scratch_tmpfs(Path::new(path), None);
                 mount.set_options(Some(["nosuid", "nodev", mode].map(str::to_owned).into()));
@@ -85,8 +90,8 @@ impl SpecOverrides {
     }
 }
 
-/// Builds an idmapped bind mount of a directory that only this container uses. Its files are stored with
-/// container-side IDs.
+/// Builds an idmapped bind mount of a directory that only this container uses. Its files are stored
+/// with container-side IDs.
 #[must_use]
 pub fn bind_exclusive(source: &Path, destination: &Path, read_only: bool) -> Mount {
     let mut mount = Mount::default();
@@ -98,10 +103,11 @@ pub fn bind_exclusive(source: &Path, destination: &Path, read_only: bool) -> Mou
     mount
 }
 
-/// Builds a bind mount of a host directory that others also use. The source path must not contain symlinks. A
-/// writable mount is idmapped, so the container sees the real owner IDs and its root acts as root on the
-/// files. Read-only mounts and network filesystems are not idmapped: files appear owned by `nobody` and only
-/// world permissions apply, because `ro` does not restrict sockets, FIFOs or file leases.
+/// Builds a bind mount of a host directory that others also use. The source path must not contain
+/// symlinks. A writable mount is idmapped, so the container sees the real owner IDs and its root
+/// acts as root on the files. Read-only mounts and network filesystems are not idmapped: files
+/// appear owned by `nobody` and only world permissions apply, because `ro` does not restrict
+/// sockets, FIFOs or file leases.
 #[must_use]
 pub fn bind_shared(source: &Path, destination: &Path, read_only: bool) -> Mount {
     let mut mount = bind_exclusive(source, destination, read_only);
@@ -119,7 +125,9 @@ pub fn scratch_tmpfs(destination: &Path, size_bytes: Option<u64>) -> Mount {
     let mut mount = Mount::default();
     mount.set_destination(destination.to_owned());
     mount.set_typ(Some("tmpfs".to_owned()));
-    mount.set_options(Some(options.chain(size_bytes.map(|bytes| format!("size={bytes}"))).collect()));
+    mount.set_options(Some(
+        options.chain(size_bytes.map(|bytes| format!("size={bytes}"))).collect(),
+    ));
     mount
 }
 
@@ -151,23 +159,33 @@ pub enum SpecError {
     Reserved(PathBuf),
 }
 
-/// Builds the OCI spec for an image with a workload's overrides. The image's user is not part of the spec and
-/// goes in [`crate::Bundle::user`].
+/// Builds the OCI spec for an image with a workload's overrides. The image's user is not part of
+/// the spec and goes in [`crate::Bundle::user`].
 ///
 /// # Errors
-/// Fails if `overrides` contain an unknown capability, a variable without a name, or a reserved mount point.
-pub fn build_spec(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Spec, SpecError> {
-    if let Some(path) = overrides.mounts.iter().map(Mount::destination).find(|path| is_reserved(path)) {
+/// Fails if `overrides` contain an unknown capability, a variable without a name, or a reserved
+/// mount point.
+pub fn build_spec(
+    image: &ImageConfiguration,
+    overrides: &SpecOverrides,
+) -> Result<Spec, SpecError> {
+    if let Some(path) =
+        overrides.mounts.iter().map(Mount::destination).find(|path| is_reserved(path))
+    {
         return Err(SpecError::Reserved(path.clone()));
     }
     let mut spec = Spec::default();
     spec.set_process(Some(process(image, overrides)?));
     spec.set_hostname(overrides.hostname.clone());
     if overrides.stdin {
-        spec.annotations_mut().get_or_insert_default().insert(STDIN_ANNOTATION.into(), "open".into());
+        spec.annotations_mut()
+            .get_or_insert_default()
+            .insert(STDIN_ANNOTATION.into(), "open".into());
     }
     if overrides.delegate_cgroup {
-        spec.annotations_mut().get_or_insert_default().insert(DELEGATE_ANNOTATION.into(), "yes".into());
+        spec.annotations_mut()
+            .get_or_insert_default()
+            .insert(DELEGATE_ANNOTATION.into(), "yes".into());
     }
     spec.set_mounts(Some(mounts(&overrides.mounts)));
     spec.set_linux(Some(linux(overrides)));
@@ -182,9 +200,15 @@ fn process(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Proc
     let config = image.config().clone().unwrap_or_default();
     let mut process = Process::default();
     process.set_terminal(Some(overrides.terminal));
-    process.set_args(Some(args(config.entrypoint().as_deref(), config.cmd().as_deref(), overrides)));
-    process.set_env(Some(environment(config.env().as_deref().unwrap_or_default(), &overrides.env)?));
-    let image_cwd = config.working_dir().as_deref().filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    process.set_args(Some(args(
+        config.entrypoint().as_deref(),
+        config.cmd().as_deref(),
+        overrides,
+    )));
+    process
+        .set_env(Some(environment(config.env().as_deref().unwrap_or_default(), &overrides.env)?));
+    let image_cwd =
+        config.working_dir().as_deref().filter(|dir| !dir.is_empty()).map(PathBuf::from);
     process.set_cwd(overrides.cwd.clone().or(image_cwd).unwrap_or_else(|| PathBuf::from("/")));
     process.set_capabilities(Some(capabilities(overrides)?));
     process.set_no_new_privileges(Some(!overrides.allow_new_privileges));
@@ -195,7 +219,11 @@ fn process(image: &ImageConfiguration, overrides: &SpecOverrides) -> Result<Proc
 
 /// Combines entrypoint and arguments as Docker does: overriding the entrypoint discards the image's
 /// arguments, while overriding the arguments keeps the entrypoint.
-fn args(entrypoint: Option<&[String]>, cmd: Option<&[String]>, overrides: &SpecOverrides) -> Vec<String> {
+fn args(
+    entrypoint: Option<&[String]>,
+    cmd: Option<&[String]>,
+    overrides: &SpecOverrides,
+) -> Vec<String> {
     let own_args = overrides.args.as_deref();
     let (head, tail) = match &overrides.entrypoint {
         Some(own) => (own.as_slice(), own_args.unwrap_or_default()),
@@ -258,9 +286,12 @@ fn resources(limits: &CgroupLimits) -> LinuxResources {
 
 fn rlimits(own: &[PosixRlimit]) -> Vec<PosixRlimit> {
     // Core dumps are off by default, but a process may raise its soft limit.
-    let defaults =
-        [open_files(DEFAULT_NOFILE_LIMIT), rlimit(PosixRlimitType::RlimitCore, 0, libc::RLIM_INFINITY)];
-    let missing = defaults.into_iter().filter(|default| own.iter().all(|limit| limit.typ() != default.typ()));
+    let defaults = [
+        open_files(DEFAULT_NOFILE_LIMIT),
+        rlimit(PosixRlimitType::RlimitCore, 0, libc::RLIM_INFINITY),
+    ];
+    let missing =
+        defaults.into_iter().filter(|default| own.iter().all(|limit| limit.typ() != default.typ()));
     own.iter().copied().chain(missing).collect()
 }
 
@@ -299,5 +330,9 @@ fn capabilities(overrides: &SpecOverrides) -> Result<LinuxCapabilities, SpecErro
 
 fn capability(name: &str) -> Result<Capability, SpecError> {
     let upper = name.to_ascii_uppercase();
-    upper.strip_prefix("CAP_").unwrap_or(&upper).parse().map_err(|_| SpecError::Capability(name.to_owned()))
+    upper
+        .strip_prefix("CAP_")
+        .unwrap_or(&upper)
+        .parse()
+        .map_err(|_| SpecError::Capability(name.to_owned()))
 }

@@ -1,8 +1,9 @@
 //! The container state that the shim (the container's parent process) persists in `state.json`.
 //!
-//! Only the shim writes the file, always replacing it atomically. While the container is alive, the file is
-//! in the run directory, since it is meaningless after a reboot. The final state, with the exit status, is
-//! synced to the instance directory, so that a finished batch task does not run again after a power loss.
+//! Only the shim writes the file, always replacing it atomically. While the container is alive, the
+//! file is in the run directory, since it is meaningless after a reboot. The final state, with the
+//! exit status, is synced to the instance directory, so that a finished batch task does not run
+//! again after a power loss.
 //!
 //! ```text
 //! Empty --create--> Created --start--> Running --> Exited
@@ -11,17 +12,17 @@
 //!                                           '-------> Exited (with an error)
 //! ```
 
-use rustix::process::WaitIdStatus;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-
-use crate::id::InstanceId;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::file::replace_file;
 use dray_migration::manifest::StdioPipes;
+use rustix::process::WaitIdStatus;
+use serde::{Deserialize, Serialize};
+
+use crate::id::InstanceId;
 
 /// The file name of a container's persisted state.
 pub const STATE_FILE: &str = "state.json";
@@ -48,15 +49,15 @@ pub enum ContainerPhase {
 /// The exit status of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerExit {
-    /// The exit code, or 128 + the signal number if init was killed, as in a shell. 126 or 127 if the command
-    /// could not be executed.
+    /// The exit code, or 128 + the signal number if init was killed, as in a shell. 126 or 127 if
+    /// the command could not be executed.
     pub code: i32,
     /// The signal that killed the container's init process.
     pub signal: Option<i32>,
     /// Whether the OOM killer killed a process in the container.
     pub oom: bool,
-    /// Whether the OOM kill was caused by the node running out of memory rather than by the container's own
-    /// limit.
+    /// Whether the OOM kill was caused by the node running out of memory rather than by the
+    /// container's own limit.
     #[serde(default)]
     pub node_oom: bool,
     /// When the container exited, in milliseconds since the Unix epoch.
@@ -80,8 +81,8 @@ pub struct ExternalMount {
     /// The mount point inside the container.
     pub path: PathBuf,
     pub backing: MountBacking,
-    /// The path in the shim's mount namespace at which the mount is attached for CRIU, valid until the
-    /// restore starts. Access it through `/proc/<shim>/root`.
+    /// The path in the shim's mount namespace at which the mount is attached for CRIU, valid until
+    /// the restore starts. Access it through `/proc/<shim>/root`.
     pub staged: Option<PathBuf>,
 }
 
@@ -89,11 +90,11 @@ pub struct ExternalMount {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestoreHook {
-    /// CRIU has created only the container's init process, in its namespaces and cgroup. The agent now
-    /// connects the network namespace.
+    /// CRIU has created only the container's init process, in its namespaces and cgroup. The agent
+    /// now connects the network namespace.
     SetupNamespaces,
-    /// All processes are restored, verified and frozen, and none has run. This is the last chance to abort.
-    /// CRIU calls this hook `post-resume`.
+    /// All processes are restored, verified and frozen, and none has run. This is the last chance
+    /// to abort. CRIU calls this hook `post-resume`.
     PostRestore,
 }
 
@@ -119,7 +120,8 @@ pub struct ShimState {
     pub instance: InstanceId,
     pub shim: ProcessId,
     pub phase: ContainerPhase,
-    /// The container's init process. Set from [`ContainerPhase::Created`] onward, or from the first hook of a restore.
+    /// The container's init process. Set from [`ContainerPhase::Created`] onward, or from the first
+    /// hook of a restore.
     pub init: Option<ProcessId>,
     /// The inodes of the stdin, stdout and stderr pipes. `None` for a stream that is not a pipe.
     pub stdio: StdioPipes,
@@ -127,16 +129,16 @@ pub struct ShimState {
     pub externals: Vec<ExternalMount>,
     /// Whether the container is frozen because its lease has expired.
     pub fenced: bool,
-    /// Whether the agent controls the container's cgroup freezer ([`crate::Container::hold`]). While set, the
-    /// shim never thaws the container.
+    /// Whether the agent controls the container's cgroup freezer ([`crate::Container::hold`]).
+    /// While set, the shim never thaws the container.
     pub paused: bool,
     /// The restore hook at which CRIU is waiting for the agent's reply.
     pub held: Option<RestoreHook>,
-    /// Set while a restored container lacks its file locks: a file that exists until its original has
-    /// released them. See [`crate::Container::take_locks`].
+    /// Set while a restored container lacks its file locks: a file that exists until its original
+    /// has released them. See [`crate::Container::take_locks`].
     pub locks_after: Option<PathBuf>,
-    /// Whether a restored container is still loading memory pages. It may run meanwhile, but cannot be
-    /// migrated again.
+    /// Whether a restored container is still loading memory pages. It may run meanwhile, but cannot
+    /// be migrated again.
     pub loading_pages: bool,
     /// How long it took to freeze and verify a restored container, in microseconds.
     pub verified_us: u64,
@@ -172,15 +174,20 @@ impl ShimState {
     }
 }
 
-/// Reads a container's persisted state, preferring the final state in `instance_dir` over the one in
-/// `run_dir`. `None` if neither exists.
-pub(crate) fn read_state(instance_dir: &Path, run_dir: &Path) -> Result<Option<ShimState>, OsError> {
+/// Reads a container's persisted state, preferring the final state in `instance_dir` over the one
+/// in `run_dir`. `None` if neither exists.
+pub(crate) fn read_state(
+    instance_dir: &Path,
+    run_dir: &Path,
+) -> Result<Option<ShimState>, OsError> {
     for path in [instance_dir, run_dir].map(|dir| dir.join(STATE_FILE)) {
         let bytes = match fs::read(&path) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue,
             bytes => bytes.path_context("read", &path)?,
         };
-        return serde_json::from_slice(&bytes).map(Some).path_context("parse container state", &path);
+        return serde_json::from_slice(&bytes)
+            .map(Some)
+            .path_context("parse container state", &path);
     }
     Ok(None)
 }
@@ -194,7 +201,8 @@ pub(crate) fn write_state(dir: &Path, state: &ShimState) -> Result<(), OsError> 
 
 /// Syncs the container's state file in `dir` to disk, so that it survives a power loss.
 pub(crate) fn sync_state(dir: &Path) -> Result<(), OsError> {
-    let sync = |path: &Path| File::open(path).and_then(|file| file.sync_all()).path_context("sync", path);
+    let sync =
+        |path: &Path| File::open(path).and_then(|file| file.sync_all()).path_context("sync", path);
     sync(&dir.join(STATE_FILE))?;
     sync(dir)
 }

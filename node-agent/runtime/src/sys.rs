@@ -1,5 +1,8 @@
 //! Syscalls that have no safe wrapper. This is the only unsafe code in the crate.
-#![expect(unsafe_code, reason = "these system calls have no safe wrapper; this file is the one place")]
+#![expect(
+    unsafe_code,
+    reason = "these system calls have no safe wrapper; this file is the one place"
+)]
 
 use std::io;
 use std::mem::size_of;
@@ -10,18 +13,19 @@ use nix::sched::{CloneFlags, clone};
 use nix::unistd::Pid;
 use rustix::net::{AddressFamily, SocketType};
 
-/// Closes all file descriptors except stdio and `kept`. For a forked child about to enter a container, where
-/// a path such as `/proc/self/fd/5` would expose any open descriptor.
+/// Closes all file descriptors except stdio and `kept`. For a forked child about to enter a
+/// container, where a path such as `/proc/self/fd/5` would expose any open descriptor.
 ///
-/// Afterwards the child must not use or drop any other descriptor, and must end with an exec or `exit_now`.
+/// Afterwards the child must not use or drop any other descriptor, and must end with an exec or
+/// `exit_now`.
 pub(crate) fn close_all_but(kept: &[BorrowedFd<'_>]) -> io::Result<()> {
     let mut kept: Vec<u32> = kept.iter().map(|fd| fd.as_raw_fd().cast_unsigned()).collect();
     kept.sort_unstable();
     let mut first = 3;
     for next in kept.into_iter().chain([u32::MAX]) {
         if first < next {
-            // SAFETY: close_range takes three integers. The closed descriptors are owned by values copied in
-            // the fork, which the caller promises neither to use nor to drop.
+            // SAFETY: close_range takes three integers. The closed descriptors are owned by values
+            // copied in the fork, which the caller promises neither to use nor to drop.
             Errno::result(unsafe { libc::syscall(libc::SYS_close_range, first, next - 1, 0) })?;
         }
         first = first.max(next.saturating_add(1));
@@ -37,20 +41,23 @@ pub(crate) fn exit_in_new_user_namespace() -> nix::Result<Pid> {
 
     // SAFETY: the child touches only its stack, which has room for a signal handler, and outlives
     // the child because CLONE_VFORK suspends this thread.
-    unsafe { clone(Box::new(|| 0), &mut stack, shared | CloneFlags::CLONE_NEWUSER, Some(libc::SIGCHLD)) }
+    unsafe {
+        clone(Box::new(|| 0), &mut stack, shared | CloneFlags::CLONE_NEWUSER, Some(libc::SIGCHLD))
+    }
 }
 
-/// Resets all signal actions to their defaults, including ignored signals, which would survive an exec.
+/// Resets all signal actions to their defaults, including ignored signals, which would survive an
+/// exec.
 pub(crate) fn default_signal_actions() {
     for number in 1..=libc::SIGRTMAX() {
-        // SAFETY: signal(2) with SIG_DFL installs no handler of ours. It fails for SIGKILL and SIGSTOP, which can't be
-        // ignored anyway.
+        // SAFETY: signal(2) with SIG_DFL installs no handler of ours. It fails for SIGKILL and
+        // SIGSTOP, which can't be ignored anyway.
         unsafe { libc::signal(number, libc::SIG_DFL) };
     }
 }
 
-/// Installs a no-op handler, so that a signal does not kill this process. `SIG_IGN` would be inherited by
-/// children, and CRIU would then wait forever for a helper that ignores its SIGTERM.
+/// Installs a no-op handler, so that a signal does not kill this process. `SIG_IGN` would be
+/// inherited by children, and CRIU would then wait forever for a helper that ignores its SIGTERM.
 pub(crate) fn survive_signal(number: i32) {
     extern "C" fn nothing(_number: libc::c_int) {}
     let nothing: extern "C" fn(libc::c_int) = nothing;
@@ -89,7 +96,11 @@ pub(crate) enum MountDepth {
 }
 
 /// Changes the attributes of mounts.
-pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: MountDepth) -> io::Result<()> {
+pub(crate) fn mount_setattr(
+    mount: BorrowedFd<'_>,
+    attr: MountAttr,
+    depth: MountDepth,
+) -> io::Result<()> {
     let flags = match depth {
         MountDepth::One => libc::AT_EMPTY_PATH,
         MountDepth::Tree => libc::AT_EMPTY_PATH | libc::AT_RECURSIVE,
@@ -98,7 +109,8 @@ pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: Mount
     let path = c"".as_ptr();
     let size = size_of::<MountAttr>();
     // SAFETY: the path is a static C string, `attr` a live mount_attr of the size we name.
-    let rc = unsafe { libc::syscall(libc::SYS_mount_setattr, fd, path, flags, &raw const attr, size) };
+    let rc =
+        unsafe { libc::syscall(libc::SYS_mount_setattr, fd, path, flags, &raw const attr, size) };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -106,15 +118,16 @@ pub(crate) fn mount_setattr(mount: BorrowedFd<'_>, attr: MountAttr, depth: Mount
 pub(crate) fn install_seccomp_filter(program: &[libc::sock_filter]) -> io::Result<()> {
     let len = u16::try_from(program.len()).map_err(|_too_long| io::ErrorKind::InvalidInput)?;
     let program = libc::sock_fprog { len, filter: program.as_ptr().cast_mut() };
-    // SAFETY: the kernel copies `len` instructions from `filter`, which point into the caller's live slice, and writes
-    // nothing.
-    let rc =
-        unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program) };
+    // SAFETY: the kernel copies `len` instructions from `filter`, which point into the caller's
+    // live slice, and writes nothing.
+    let rc = unsafe {
+        libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program)
+    };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Limits glibc malloc to two arenas. The default is up to eight per CPU (mallopt(3)), each retaining unused
-/// memory. Call this before spawning threads.
+/// Limits glibc malloc to two arenas. The default is up to eight per CPU (mallopt(3)), each
+/// retaining unused memory. Call this before spawning threads.
 pub fn limit_malloc_arenas() {
     // SAFETY: mallopt takes integers and affects only arenas created later.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 2) };
@@ -126,7 +139,8 @@ pub fn trim_heap() {
     unsafe { libc::malloc_trim(0) };
 }
 
-/// Duplicates stdin into an owned descriptor. Re-execed processes receive their control socket as stdin.
+/// Duplicates stdin into an owned descriptor. Re-execed processes receive their control socket as
+/// stdin.
 pub(crate) fn take_stdin() -> io::Result<OwnedFd> {
     rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3).map_err(io::Error::from)
 }
@@ -134,8 +148,11 @@ pub(crate) fn take_stdin() -> io::Result<OwnedFd> {
 /// Sends a signal to the process referenced by a pidfd. Supports real-time signals.
 pub(crate) fn send_signal(pidfd: BorrowedFd<'_>, signal: i32) -> io::Result<()> {
     let no_info = std::ptr::null::<libc::siginfo_t>();
-    // SAFETY: a null siginfo makes the kernel fill in one as kill(2) does; the other arguments are integers.
-    let rc = unsafe { libc::syscall(libc::SYS_pidfd_send_signal, pidfd.as_raw_fd(), signal, no_info, 0) };
+    // SAFETY: a null siginfo makes the kernel fill in one as kill(2) does; the other arguments are
+    // integers.
+    let rc = unsafe {
+        libc::syscall(libc::SYS_pidfd_send_signal, pidfd.as_raw_fd(), signal, no_info, 0)
+    };
     if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -149,7 +166,8 @@ pub(crate) fn try_call(call: libc::c_long, first: u64) -> io::Result<()> {
 
 /// Takes ownership of a raw descriptor that a syscall has just returned.
 pub(crate) fn own(fd: RawFd) -> OwnedFd {
-    // SAFETY: callers pass a descriptor that the kernel just created for them, and give up its ownership.
+    // SAFETY: callers pass a descriptor that the kernel just created for them, and give up its
+    // ownership.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 

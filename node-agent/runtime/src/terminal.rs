@@ -1,6 +1,5 @@
 //! PTY allocation for a container's init process and for exec commands.
 
-use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -8,11 +7,13 @@ use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
 use rustix::fs::{CWD, FileType, Mode, OFlags, fstat, major, minor, openat};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
+use serde::{Deserialize, Serialize};
 
-/// Opens a PTY pair (master, slave) on the container's own devpts, so that its name is valid inside the
-/// container.
+/// Opens a PTY pair (master, slave) on the container's own devpts, so that its name is valid inside
+/// the container.
 pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)> {
-    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let flags =
+        OFlags::RDWR | OFlags::NOCTTY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let master = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
     // The container's root user may have replaced the node.
     let stat = fstat(&master)?;
@@ -23,7 +24,8 @@ pub(crate) fn open_terminal(size: TerminalSize) -> io::Result<(OwnedFd, OwnedFd)
     }
     rustix::io::ioctl_fionbio(&master, false)?;
     unlockpt(&master)?;
-    // Unlike open(2), this call would keep `O_CLOEXEC` among the open file's flags, where a restore can't put it.
+    // Unlike open(2), this call would keep `O_CLOEXEC` among the open file's flags, where a restore
+    // can't put it.
     let slave = ioctl_tiocgptpeer(&master, OpenptFlags::RDWR | OpenptFlags::NOCTTY)?;
     rustix::io::fcntl_setfd(&slave, rustix::io::FdFlags::CLOEXEC)?;
     let size = Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 };
@@ -38,7 +40,11 @@ pub(crate) fn connect_terminal(slave: &OwnedFd) -> io::Result<()> {
 }
 
 /// Replaces the calling process's standard streams.
-pub(crate) fn connect_stdio(stdin: impl AsFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()> {
+pub(crate) fn connect_stdio(
+    stdin: impl AsFd,
+    stdout: &OwnedFd,
+    stderr: &OwnedFd,
+) -> io::Result<()> {
     dup2_stdin(stdin)?;
     dup2_stdout(stdout)?;
     Ok(dup2_stderr(stderr)?)

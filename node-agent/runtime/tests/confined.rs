@@ -51,7 +51,8 @@ fn seccomp_blocks_forbidden_syscalls() {
     let overrides = |unconfined| SpecOverrides {
         add_capabilities: vec!["SYS_ADMIN".into(), "SYS_TIME".into()],
         unconfined,
-        ..sh("exec 2>&1; mount -t tmpfs x /tmp && echo mounted; unshare -m true && echo unshared; true")
+        ..sh("exec 2>&1; mount -t tmpfs x /tmp && echo mounted; unshare -m true && echo unshared; \
+             true")
     };
     for name in ["unshare", "mount"] {
         let _there = symlink("busybox", node.image().join("bin").join(name));
@@ -59,7 +60,10 @@ fn seccomp_blocks_forbidden_syscalls() {
     let (_, log) = node.run(&node.bundle("filtered@1", &overrides(false)));
     assert_eq!(
         log,
-        ["mount: permission denied (are you root?)", "unshare: unshare(0x20000): Operation not permitted",]
+        [
+            "mount: permission denied (are you root?)",
+            "unshare: unshare(0x20000): Operation not permitted",
+        ]
     );
     let (_, log) = node.run(&node.bundle("free@1", &overrides(true)));
     assert_eq!(log, ["mounted", "unshared"], "the syscalls must succeed without seccomp");
@@ -68,8 +72,8 @@ fn seccomp_blocks_forbidden_syscalls() {
 #[test]
 fn kernel_paths_are_masked_or_read_only() {
     let node = Node::new();
-    let script = "exec 2>&1; cat /proc/keys | grep -c .; ls /sys/firmware | grep -c .; \
-                  echo 1 > /proc/sys/kernel/panic; echo 1 > /proc/irq/default_smp_affinity; mkdir /sys/x; \
+    let script = "exec 2>&1; cat /proc/keys | grep -c .; ls /sys/firmware | grep -c .; echo 1 > \
+                  /proc/sys/kernel/panic; echo 1 > /proc/irq/default_smp_affinity; mkdir /sys/x; \
                   busybox find /sys/fs/cgroup -name pids.max | while read f; do echo 0 > $f; done";
     let (_, log) = node.run(&node.script("hidden@1", script));
     let expected = [
@@ -80,7 +84,11 @@ fn kernel_paths_are_masked_or_read_only() {
         "mkdir: can't create directory '/sys/x': Read-only file system",
     ];
     assert_eq!(log[..5], expected);
-    assert!(log[5].ends_with("pids.max: Read-only file system"), "pids.max must be read-only: {}", log[5]);
+    assert!(
+        log[5].ends_with("pids.max: Read-only file system"),
+        "pids.max must be read-only: {}",
+        log[5]
+    );
     assert_eq!(log.len(), 6, "only the container's own cgroup may be visible: {log:?}");
 }
 
@@ -109,14 +117,20 @@ fn bind_mounts_support_idmap_and_read_only() {
     };
     let overrides = SpecOverrides {
         mounts: vec![mount("/data", &["rbind", "idmap"]), mount("/ro", &["rbind", "ro", "idmap"])],
-        ..sh("exec 2>&1; cat /data/file; echo x > /ro/file; echo new > /data/new; ls -ln /data/file")
+        ..sh(
+            "exec 2>&1; cat /data/file; echo x > /ro/file; echo new > /data/new; ls -ln /data/file",
+        )
     };
     let (exit, log) = node.run(&node.bundle("bind@1", &overrides));
     assert_eq!(exit.code, 0, "{log:#?}");
     assert_eq!(log[..2], ["hello", "sh: can't create /ro/file: Read-only file system"]);
     assert!(log[2].contains(" 0        0 "), "mapped to the container's root: {}", log[2]);
     let new = std::fs::metadata(data.join("new")).expect("written through");
-    assert_eq!(std::os::unix::fs::MetadataExt::uid(&new), 0, "new files must be mapped back to host root");
+    assert_eq!(
+        std::os::unix::fs::MetadataExt::uid(&new),
+        0,
+        "new files must be mapped back to host root"
+    );
 }
 
 #[test]
@@ -128,7 +142,9 @@ fn image_symlinks_cannot_escape_root() {
         match (created, expected) {
             (Ok(_), None) => {}
             (
-                Err(CreateError::Request(RequestError::Refused(Refusal::Program { message, .. }))),
+                Err(CreateError::Request(RequestError::Refused(Refusal::Program {
+                    message, ..
+                }))),
                 Some(expected),
             ) => {
                 assert_eq!(message, expected);
@@ -149,7 +165,9 @@ fn image_symlinks_cannot_escape_root() {
         }
     };
     let refused = |path: &str| {
-        format!("cannot safely mount on {path}: the path is or traverses a symbolic link in the image")
+        format!(
+            "cannot safely mount on {path}: the path is or traverses a symbolic link in the image"
+        )
     };
     check("proc@1", &link("proc", "/etc"), Some(&refused("/proc")));
     check("dev@1", &link("dev", "../../../../tmp"), Some(&refused("/dev")));
@@ -157,14 +175,15 @@ fn image_symlinks_cannot_escape_root() {
     check("plain@1", &link("srv", "../outside"), None);
 }
 
-/// The shim and the exec helper hold host directories open. A working directory under `/proc/self/fd` must
-/// not reach them before the exec.
+/// The shim and the exec helper hold host directories open. A working directory under
+/// `/proc/self/fd` must not reach them before the exec.
 #[test]
 fn working_directory_cannot_escape_to_host() {
     let node = Node::new();
     symlink("/proc/self/fd", node.image().join("open")).expect("link");
     for number in 3..40 {
-        let overrides = SpecOverrides { cwd: Some(format!("/open/{number}").into()), ..sh("pwd; ls ..") };
+        let overrides =
+            SpecOverrides { cwd: Some(format!("/open/{number}").into()), ..sh("pwd; ls ..") };
         let bundle = node.bundle(&format!("cwd-{number}@1"), &overrides);
         let container = node.runtime.create(&bundle).expect("create");
         match container.start() {
@@ -180,8 +199,8 @@ fn working_directory_cannot_escape_to_host() {
 #[test]
 fn only_default_devices_are_available() {
     let node = Node::new();
-    let script = "exec 2>&1; ls /dev; echo x > /dev/null; dd if=/dev/zero bs=4 count=1 2>/dev/null | wc -c; mknod /dev/sda b 8 0; \
-                  mknod /tmp/null c 1 3";
+    let script = "exec 2>&1; ls /dev; echo x > /dev/null; dd if=/dev/zero bs=4 count=1 \
+                  2>/dev/null | wc -c; mknod /dev/sda b 8 0; mknod /tmp/null c 1 3";
     for name in ["mknod", "wc"] {
         symlink("busybox", node.image().join("bin").join(name)).expect("link");
     }
@@ -217,20 +236,36 @@ fn host_sees_mapped_owner_ids() {
     let bundle = node.script("owner@1", "echo x > /file; while :; do sleep 1; done");
     let container = node.start(&bundle);
     let init = container.init().expect("query the shim").expect("runs").pid();
-    node::eventually("the file is written", || PathBuf::from(format!("/proc/{init}/root/file")).exists());
-    let owner = |path: String| std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("there"));
-    assert_eq!(owner(format!("/proc/{init}/root/file")), HOST_ID_BASE, "host owner of the container's file");
-    assert_eq!(owner(format!("/proc/{init}")), HOST_ID_BASE, "host owner of the container's process");
+    node::eventually("the file is written", || {
+        PathBuf::from(format!("/proc/{init}/root/file")).exists()
+    });
+    let owner = |path: String| {
+        std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(path).expect("there"))
+    };
+    assert_eq!(
+        owner(format!("/proc/{init}/root/file")),
+        HOST_ID_BASE,
+        "host owner of the container's file"
+    );
+    assert_eq!(
+        owner(format!("/proc/{init}")),
+        HOST_ID_BASE,
+        "host owner of the container's process"
+    );
 }
 
 #[test]
 fn rejects_mounts_on_reserved_paths() {
     let node = Node::new();
-    let at = |path: &str| SpecOverrides { mounts: vec![scratch_tmpfs(path.as_ref(), None)], ..sh("true") };
+    let at = |path: &str| SpecOverrides {
+        mounts: vec![scratch_tmpfs(path.as_ref(), None)],
+        ..sh("true")
+    };
     for (number, target) in ["/proc/sys", "/sys/kernel", "/dev", "/"].into_iter().enumerate() {
         assert!(build_spec(&Default::default(), &at(target)).is_err(), "{target}");
         symlink(target, node.image().join(number.to_string())).expect("link");
-        let created = node.runtime.create(&node.bundle(&format!("m{number}@1"), &at(&format!("/{number}"))));
+        let created =
+            node.runtime.create(&node.bundle(&format!("m{number}@1"), &at(&format!("/{number}"))));
         assert!(format!("{created:?}").contains("cannot safely mount"), "{target}: {created:?}");
     }
 }
@@ -240,7 +275,8 @@ fn device_cgroup_blocks_unlisted_devices() {
     let node = Node::new();
     let mut bundle =
         node.script("stray@1", "exec 2>&1; for d in zero ptmx char block; do true </dev/$d; done");
-    // No driver uses these device numbers, so an open that the cgroup allows fails with a different error.
+    // No driver uses these device numbers, so an open that the cgroup allows fails with a different
+    // error.
     let devices = serde_json::json!([
         {"path": "/dev/char", "type": "c", "major": 1, "minor": 200},
         {"path": "/dev/block", "type": "b", "major": 136, "minor": 200},
@@ -251,8 +287,8 @@ fn device_cgroup_blocks_unlisted_devices() {
         .as_mut()
         .expect("linux")
         .set_devices(serde_json::from_value(devices).expect("devices"));
-    let refused =
-        ["char", "block"].map(|name| format!("sh: can't open /dev/{name}: Operation not permitted"));
+    let refused = ["char", "block"]
+        .map(|name| format!("sh: can't open /dev/{name}: Operation not permitted"));
     assert_eq!(node.run(&bundle).1, refused);
     node.cgroups.cgroup().confine_devices().expect("confining devices is idempotent");
 }
@@ -270,10 +306,13 @@ fn core_limit_is_not_inherited() {
 fn aggregate_limits_apply_to_unlimited_containers() {
     let node = Node::new();
     node.cgroups.cgroup().set_aggregate_limits(32 << 20, 8).expect("limit");
-    let (_, log) = node.run(&node.script("forks@1", "for n in 1 2 3 4 5 6 7 8 9; do sleep 99 & done"));
+    let (_, log) =
+        node.run(&node.script("forks@1", "for n in 1 2 3 4 5 6 7 8 9; do sleep 99 & done"));
     assert!(log.concat().contains("can't fork"), "{log:?}");
     // With swap, memory above the limit is swapped out instead of causing an OOM kill.
-    let has_swap = std::fs::read_to_string("/proc/swaps").is_ok_and(|list| list.lines().count() > 1);
-    let (exit, _) = node.run(&node.script("grows@1", "dd if=/dev/zero of=/dev/null bs=64M count=1"));
+    let has_swap =
+        std::fs::read_to_string("/proc/swaps").is_ok_and(|list| list.lines().count() > 1);
+    let (exit, _) =
+        node.run(&node.script("grows@1", "dd if=/dev/zero of=/dev/null bs=64M count=1"));
     assert!(exit.oom || has_swap, "{exit:?}");
 }

@@ -16,9 +16,16 @@ fn request(script: &str) -> ExecRequest {
 }
 
 /// Runs a command with `input` on stdin, and returns its exit status, stdout and stderr.
-fn run(node: &Node, container: &Container, request: &ExecRequest, input: &str) -> (ExecExit, String, String) {
+fn run(
+    node: &Node,
+    container: &Container,
+    request: &ExecRequest,
+    input: &str,
+) -> (ExecExit, String, String) {
     let mut exec = container.exec(&node.runtime, request).expect("exec");
-    let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else { panic!("no pipes") };
+    let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else {
+        panic!("no pipes")
+    };
     File::from(stdin).write_all(input.as_bytes()).expect("write");
     let mut out = String::new();
     let mut err = String::new();
@@ -33,9 +40,11 @@ fn exec_shares_container_environment() {
     let mut bundle = node.script("idle@1", IDLE);
     bundle.user = Some("web".into());
     let container = node.start(&bundle);
-    let script = "id -u; cat; echo $EXTRA; pwd; ls -d /proc/1; grep -E 'NoNewPrivs|Seccomp:|CapBnd' /proc/self/status; \
-                  cat /proc/self/cgroup | grep -vc ':/$'; echo oops >&2; exit 4";
-    let request = ExecRequest { env: vec!["EXTRA=more".into()], cwd: Some("/etc".into()), ..request(script) };
+    let script = "id -u; cat; echo $EXTRA; pwd; ls -d /proc/1; grep -E \
+                  'NoNewPrivs|Seccomp:|CapBnd' /proc/self/status; cat /proc/self/cgroup | grep \
+                  -vc ':/$'; echo oops >&2; exit 4";
+    let request =
+        ExecRequest { env: vec!["EXTRA=more".into()], cwd: Some("/etc".into()), ..request(script) };
     let (exit, out, err) = run(&node, &container, &request, "input\n");
     assert_eq!(exit, ExecExit { code: 4, signal: None });
     assert_eq!(err, "oops\n");
@@ -137,8 +146,8 @@ fn exec_failures_have_clear_errors() {
     assert_eq!(refused(&nul), "argument 1 contains a NUL byte");
 }
 
-/// The exec helper holds host directories open, and a running container can replace any of its directories
-/// with a symlink.
+/// The exec helper holds host directories open, and a running container can replace any of its
+/// directories with a symlink.
 #[test]
 fn exec_cannot_escape_to_host() {
     let node = Node::new();
@@ -147,12 +156,14 @@ fn exec_cannot_escape_to_host() {
     for number in 3..40 {
         let there = format!("/open/{number}");
         let inside = ExecRequest { cwd: Some(there.clone().into()), ..request("pwd") };
-        // Every cgroup has this file. "Not executable" (126) instead of "not found" (127) would mean that the
-        // lookup reached the host.
-        let named = ExecRequest { args: vec![format!("{there}/cgroup.procs")], ..ExecRequest::default() };
+        // Every cgroup has this file. "Not executable" (126) instead of "not found" (127) would
+        // mean that the lookup reached the host.
+        let named =
+            ExecRequest { args: vec![format!("{there}/cgroup.procs")], ..ExecRequest::default() };
         for (request, code) in [(inside, 125), (named, 127)] {
             match container.exec(&node.runtime, &request) {
-                Err(ExecError::Refused(Refusal::Program { code: refused, .. })) if refused == code => {}
+                Err(ExecError::Refused(Refusal::Program { code: refused, .. }))
+                    if refused == code => {}
                 other => panic!("{request:?}: {other:?}"),
             }
         }

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use dray_linux::clock::boot_ms;
 use dray_runtime::{
-    AdoptError, Adopted, ContainerPhase, InstanceId, LogLimits, ProcessHandle, RequestError, ShimEvent,
+    AdoptError, Adopted, ContainerPhase, InstanceId, LogLimits, ProcessHandle, RequestError,
+    ShimEvent,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -47,13 +48,18 @@ fn new_agent_adopts_container() {
     let Adopted::Live(container, state) = other.adopt(&bundle.instance).expect("adopt") else {
         panic!("not alive")
     };
-    assert_eq!((state.phase, state.init.map(|init| init.pid)), (ContainerPhase::Running, Some(pid)));
+    assert_eq!(
+        (state.phase, state.init.map(|init| init.pid)),
+        (ContainerPhase::Running, Some(pid))
+    );
     let before = node.log(&bundle).len();
     eventually("the counter advances", || node.log(&bundle).len() > before);
     container.kill_all().expect("kill");
     assert_eq!(wait_exit(&container).signal, Some(9));
     container.release().expect("release");
-    eventually("the shim exits", || matches!(container.status(), Err(RequestError::Connect { .. })));
+    eventually("the shim exits", || {
+        matches!(container.status(), Err(RequestError::Connect { .. }))
+    });
     let Adopted::Dead(Some(state)) = other.adopt(&bundle.instance).expect("adopt") else {
         panic!("not dead")
     };
@@ -71,7 +77,10 @@ fn unreachable_shim_is_not_considered_dead() {
     fs::rename(&run_dir, &aside).expect("move");
     std::os::unix::fs::symlink(&run_dir, &run_dir).expect("a link to itself");
     let adopted = node.runtime.adopt(&bundle.instance);
-    assert!(matches!(adopted, Err(AdoptError::Request(RequestError::Transport { .. }))), "{adopted:?}");
+    assert!(
+        matches!(adopted, Err(AdoptError::Request(RequestError::Transport { .. }))),
+        "{adopted:?}"
+    );
     fs::remove_file(&run_dir).expect("remove");
     fs::rename(&aside, &run_dir).expect("move back");
     assert!(matches!(node.runtime.adopt(&bundle.instance), Ok(Adopted::Live(..))));
@@ -110,14 +119,19 @@ fn lease_expiry_freezes_and_renewal_thaws() {
     let begun = std::time::Instant::now();
     container.lease(Some(boot_ms() + 150)).expect("lease");
     assert_eq!(next(), ShimEvent::Fenced);
-    assert!(begun.elapsed() >= Duration::from_millis(150), "must not be fenced before the lease expires");
+    assert!(
+        begun.elapsed() >= Duration::from_millis(150),
+        "must not be fenced before the lease expires"
+    );
     assert!(bundle.cgroup.is_frozen().expect("freezer"));
     assert!(container.status().expect("status").fenced);
     let frozen_at = bundle.cgroup.usage().expect("usage").cpu_us;
     container.lease(Some(boot_ms() + 60_000)).expect("lease");
     assert_eq!(next(), ShimEvent::Unfenced);
     assert!(!bundle.cgroup.is_frozen().expect("freezer"));
-    eventually("the container runs again", || bundle.cgroup.usage().expect("usage").cpu_us > frozen_at);
+    eventually("the container runs again", || {
+        bundle.cgroup.usage().expect("usage").cpu_us > frozen_at
+    });
     container.lease(None).expect("unlimited lease");
 }
 
@@ -129,12 +143,14 @@ fn renewal_does_not_wait_for_a_stopped_shim() {
     let shim = Pid::from_raw(container.lease(Some(0)).expect("lease").shim.pid);
 
     kill(shim, Signal::SIGSTOP).expect("stop the shim");
-    let failure =
-        (0..1000).find_map(|_| node.runtime.renew_lease(&bundle.instance, boot_ms() + 60_000).err());
+    let failure = (0..1000)
+        .find_map(|_| node.runtime.renew_lease(&bundle.instance, boot_ms() + 60_000).err());
     kill(shim, Signal::SIGCONT).expect("continue the shim");
 
     assert_eq!(failure.expect("a full backlog").kind(), std::io::ErrorKind::WouldBlock);
-    eventually("a queued renewal thaws the container", || !container.status().expect("status").fenced);
+    eventually("a queued renewal thaws the container", || {
+        !container.status().expect("status").fenced
+    });
 }
 
 #[test]
@@ -143,7 +159,9 @@ fn expired_lease_does_not_thaw() {
     let bundle = node.script("late@1", FOREVER);
     let container = node.start(&bundle);
     container.lease(Some(boot_ms().saturating_sub(1))).expect("lease");
-    assert!(container.status().expect("status").fenced && bundle.cgroup.is_frozen().expect("freezer"));
+    assert!(
+        container.status().expect("status").fenced && bundle.cgroup.is_frozen().expect("freezer")
+    );
     let mut events = container.events().expect("events");
     let mut next = || events.next_within(TEST_TIMEOUT).expect("in time").expect("alive");
     assert!(matches!(next(), ShimEvent::State { .. }));
@@ -194,8 +212,10 @@ fn container_dies_with_shim() {
 #[test]
 fn logs_are_rotated() {
     let node = Node::new();
-    let mut bundle =
-        node.script("logs@1", "i=0; while [ $i -lt 2000 ]; do i=$((i+1)); echo line $i; done; echo err >&2");
+    let mut bundle = node.script(
+        "logs@1",
+        "i=0; while [ $i -lt 2000 ]; do i=$((i+1)); echo line $i; done; echo err >&2",
+    );
     bundle.logs = LogLimits { file_bytes: 20_000, files: 3 };
     let (_, newest) = node.run(&bundle);
     assert!(newest.iter().any(|line| line == "line 2000"));
@@ -263,7 +283,12 @@ fn delete_cleans_up_in_every_phase() {
     });
     check("shimless@1", FOREVER, &|container| {
         start(container);
-        container.shim().expect("query the shim").expect("the shim is running").kill().expect("kill");
+        container
+            .shim()
+            .expect("query the shim")
+            .expect("the shim is running")
+            .kill()
+            .expect("kill");
     });
     check("files@1", "mkdir -p /a/b; echo x > /a/b/c; chmod 0 /a/b", &|container| {
         start(container);

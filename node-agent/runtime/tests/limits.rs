@@ -1,4 +1,5 @@
-//! Tests that resource limits are enforced, measured by kernel accounting rather than wall-clock time.
+//! Tests that resource limits are enforced, measured by kernel accounting rather than wall-clock
+//! time.
 
 mod node;
 
@@ -17,7 +18,8 @@ fn oom_kill_is_reported() {
     let overrides = limited("exec dd if=/dev/zero of=/dev/null bs=64M count=1", limits);
     let (exit, log) = node.run(&node.bundle("hog@1", &overrides));
     assert_eq!((exit.code, exit.signal, exit.oom), (137, Some(9), true), "{log:#?}");
-    let bundle = node.bundle("enough@1", &limited("dd if=/dev/zero of=/dev/null bs=1M count=1", limits));
+    let bundle =
+        node.bundle("enough@1", &limited("dd if=/dev/zero of=/dev/null bs=1M count=1", limits));
     let (exit, _) = node.run(&bundle);
     assert_eq!((exit.code, exit.oom), (0, false));
 }
@@ -44,15 +46,22 @@ fn pids_limit_is_enforced() {
 #[test]
 fn cpu_quota_is_enforced() {
     let node = Node::new();
-    let limits =
-        CgroupLimits { cpu_quota_us: Some(20_000), cpu_shares: Some(512), ..CgroupLimits::default() };
+    let limits = CgroupLimits {
+        cpu_quota_us: Some(20_000),
+        cpu_shares: Some(512),
+        ..CgroupLimits::default()
+    };
     let bundle = node.bundle("spin@1", &limited("while :; do :; done", limits));
     let container = node.start(&bundle);
     let usage = || bundle.cgroup.usage().expect("usage");
     eventually("the container has been throttled for 300 ms", || usage().throttled_us > 300_000);
     let used_us = usage().cpu_us;
-    let cpu =
-        bundle.cgroup.hierarchies.iter().find(|h| h.controllers.contains(&Controller::Cpu)).expect("cpu");
+    let cpu = bundle
+        .cgroup
+        .hierarchies
+        .iter()
+        .find(|h| h.controllers.contains(&Controller::Cpu))
+        .expect("cpu");
     let stat = std::fs::read_to_string(cpu.dir.join("cpu.stat")).expect("cpu.stat");
     let periods = stat.lines().find_map(|line| line.strip_prefix("nr_periods ")).expect("periods");
     let periods: u64 = periods.parse().expect("a number");
@@ -114,7 +123,9 @@ fn io_and_pressure_are_accounted() {
     let usage = || bundle.cgroup.usage().expect("usage");
     eventually("CPU pressure is reported", || usage().pressure.expect("accounted").cpu_us > 10_000);
     // Cgroup v1 has no I/O accounting.
-    eventually("the container has written", || usage().io.is_none_or(|io| io.written_bytes >= 2 << 20));
+    eventually("the container has written", || {
+        usage().io.is_none_or(|io| io.written_bytes >= 2 << 20)
+    });
     container.kill_all().expect("kill");
     wait_exit(&container);
     node.runtime.delete(&bundle.instance).expect("delete");
@@ -124,8 +135,9 @@ fn io_and_pressure_are_accounted() {
 #[test]
 fn nofile_is_capped_at_host_limit() {
     let node = Node::new();
-    let ceiling =
-        nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE).expect("limit").1;
+    let ceiling = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)
+        .expect("limit")
+        .1;
     let (_, log) = node.run(&node.script("files@1", "ulimit -n; ulimit -Hn"));
     let usual = ceiling.min(65_536).to_string();
     assert_eq!(log, [usual.clone(), usual]);
@@ -145,7 +157,8 @@ fn shim_raises_nofile_to_hard_limit() {
     let container = node.start(&node.script("shim@1", "sleep 100"));
     let shim = container.status().expect("status").shim.pid;
     let limits = std::fs::read_to_string(format!("/proc/{shim}/limits")).expect("limits");
-    let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("a limit");
+    let files =
+        limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("a limit");
     let files: Vec<&str> = files.split_ascii_whitespace().take(2).collect();
     assert_eq!(files, [hard.to_string(), hard.to_string()]);
     container.kill_all().expect("kill");
@@ -164,13 +177,16 @@ fn oom_score_is_not_inherited() {
 #[test]
 fn cpu_quota_can_change_while_running() {
     let node = Node::new();
-    let bundle = node.bundle("throttled@1", &limited("while :; do :; done", CgroupLimits::default()));
+    let bundle =
+        node.bundle("throttled@1", &limited("while :; do :; done", CgroupLimits::default()));
     let container = node.start(&bundle);
     let before = bundle.cgroup.cpu_quota().expect("quota");
     assert_eq!(before.quota_us, None);
     bundle.cgroup.set_cpu_quota(CpuQuota::from_millis(100)).expect("lower it");
     assert_eq!(bundle.cgroup.cpu_quota().expect("quota").cpu_millis(), Some(100));
-    eventually("the container is throttled", || bundle.cgroup.usage().expect("usage").throttled_us > 100_000);
+    eventually("the container is throttled", || {
+        bundle.cgroup.usage().expect("usage").throttled_us > 100_000
+    });
     bundle.cgroup.set_cpu_quota(before).expect("restore the quota");
     assert_eq!(bundle.cgroup.cpu_quota().expect("quota"), before);
     container.kill_all().expect("kill");

@@ -28,14 +28,15 @@ use dray_migration::{
     Criu, DumpSpec, ExcludedMemory, Freezer, PageStore, PostDumpAction, PreparedDump, SealedStore,
 };
 use dray_runtime::{
-    Adopted, Bundle, Container, ContainerEvents, ContainerPhase, RestoreHook, RestoreParams, ShimEvent,
+    Adopted, Bundle, Container, ContainerEvents, ContainerPhase, RestoreHook, RestoreParams,
+    ShimEvent,
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use node::{Node, TEST_TIMEOUT, eventually, wait_exit};
 
-const COUNTER: &str =
-    "i=0; echo $$ > /dev/shm/pid; while :; do i=$((i+1)); echo $i; echo $i > /count; sleep 0.02; done";
+const COUNTER: &str = "i=0; echo $$ > /dev/shm/pid; while :; do i=$((i+1)); echo $i; echo $i > \
+                       /count; sleep 0.02; done";
 
 struct Checkpoint {
     dir: tempfile::TempDir,
@@ -72,13 +73,15 @@ fn dump_container(container: &Container, bundle: &Bundle) -> Checkpoint {
     dump_excluding_memory(container, bundle, &mut || Ok(ExcludedMemory::new()))
 }
 
-/// Dumps and kills the container, omitting the memory that the `frozen` callback transfers separately.
+/// Dumps and kills the container, omitting the memory that the `frozen` callback transfers
+/// separately.
 fn dump_excluding_memory(
     container: &Container,
     bundle: &Bundle,
     frozen: &mut dyn FnMut() -> Result<ExcludedMemory, HookRefusal>,
 ) -> Checkpoint {
-    let checkpoint = Checkpoint { dir: tempfile::tempdir().expect("a directory"), memory: Cell::default() };
+    let checkpoint =
+        Checkpoint { dir: tempfile::tempdir().expect("a directory"), memory: Cell::default() };
     std::fs::create_dir(checkpoint.images()).expect("mkdir");
     let state = container.hold().expect("hold");
     let spec = DumpSpec {
@@ -94,7 +97,8 @@ fn dump_excluding_memory(
         stdio: state.stdio,
         log_level: CriuLogLevel::Errors,
     };
-    let task = PreparedDump::start(&criu(), &spec, &[]).and_then(PreparedDump::freeze).expect("freeze");
+    let task =
+        PreparedDump::start(&criu(), &spec, &[]).and_then(PreparedDump::freeze).expect("freeze");
     let held = task.dump(&frozen().expect("the memory")).expect("dump");
     assert!(spec.freezer.lock_for_exec().is_err(), "exec must be locked out during a dump");
     held.finish(PostDumpAction::Kill).expect("kill");
@@ -119,7 +123,8 @@ fn copy(from: PathBuf, to: PathBuf) {
     assert!(done.success());
 }
 
-/// Stands in for the agent's file transfer: copies the upper directory and writes a file to `/dev/shm`.
+/// Stands in for the agent's file transfer: copies the upper directory and writes a file to
+/// `/dev/shm`.
 fn transfer_files(node: &Node, from: &Bundle, to: &Bundle) {
     node.runtime.mount_for_restore(to, &[]).expect("mount");
     copy(from.upper_dir(), to.upper_dir());
@@ -129,7 +134,11 @@ fn transfer_files(node: &Node, from: &Bundle, to: &Bundle) {
 
 fn wait_for_hook(events: &mut ContainerEvents, wanted: RestoreHook) -> i32 {
     loop {
-        match events.next_within(TEST_TIMEOUT).expect("an event in time").expect("the shim is running") {
+        match events
+            .next_within(TEST_TIMEOUT)
+            .expect("an event in time")
+            .expect("the shim is running")
+        {
             ShimEvent::Held { hook, pid } if hook == wanted => return pid,
             ShimEvent::State { .. } | ShimEvent::PagesLoaded { .. } => {}
             other => panic!("{other:?} instead of {wanted:?}"),
@@ -151,14 +160,19 @@ fn restore_until(
 }
 
 fn prepare(node: &Node, from: &Bundle, to: &Bundle, checkpoint: &Checkpoint) -> Container {
-    let container = node.runtime.prepare_restore(to, &checkpoint.restore_params()).expect("prepare");
+    let container =
+        node.runtime.prepare_restore(to, &checkpoint.restore_params()).expect("prepare");
     let state = container.status().expect("status");
     assert_eq!(state.phase, ContainerPhase::Prepared);
     transfer_files(node, from, to);
     container
 }
 
-fn restore_prepared(container: &Container, checkpoint: &Checkpoint, wanted: RestoreHook) -> ContainerEvents {
+fn restore_prepared(
+    container: &Container,
+    checkpoint: &Checkpoint,
+    wanted: RestoreHook,
+) -> ContainerEvents {
     let mut events = container.events().expect("events");
     match checkpoint.memory.take() {
         None => container.restore().expect("restore"),
@@ -209,9 +223,16 @@ fn container_migrates_and_returns() {
     let event = events.next_within(TEST_TIMEOUT).expect("in time");
     assert_eq!(event, Some(ShimEvent::Restored { pid }));
     eventually("the container resumes", || b.log(&second).len() > 3);
-    assert_eq!(b.log(&second)[0], (counted + 1).to_string(), "the counter must resume where it stopped");
+    assert_eq!(
+        b.log(&second)[0],
+        (counted + 1).to_string(),
+        "the counter must resume where it stopped"
+    );
     let carried = format!("/proc/{pid}/root/dev/shm/carried");
-    assert_eq!(std::fs::read_to_string(carried).expect("the tmpfs contents were transferred"), "yes");
+    assert_eq!(
+        std::fs::read_to_string(carried).expect("the tmpfs contents were transferred"),
+        "yes"
+    );
 
     let back = dump_container(&restored, &second);
     let third = a.script("count-0@3", COUNTER);
@@ -234,9 +255,10 @@ fn memory_is_restored_from_page_store() {
             restore_until(node, &first, &second, &checkpoint, RestoreHook::PostRestore);
         assert_eq!(node.log(&second).len(), 0, "nothing has run");
         restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
-        while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. }))
-        {
-        }
+        while !matches!(
+            events.next_within(TEST_TIMEOUT).expect("in time"),
+            Some(ShimEvent::Restored { .. })
+        ) {}
         eventually("all pages are loaded", || !restored.status().expect("status").loading_pages);
         eventually("the container resumes", || node.log(&second).len() > 3);
         first = second;
@@ -259,11 +281,16 @@ fn migration_preserves_seccomp_filters() {
     let before = a.log(&first)[..3].to_vec();
     assert_eq!(
         before,
-        ["Seccomp:\t2", "Seccomp_filters:\t1", "unshare: unshare(0x20000): Operation not permitted"]
+        [
+            "Seccomp:\t2",
+            "Seccomp_filters:\t1",
+            "unshare: unshare(0x20000): Operation not permitted"
+        ]
     );
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", UNSHARE_LOOP);
-    let (restored, _events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    let (restored, _events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container calls unshare again", || b.log(&second).len() > 6);
     let after = b.log(&second);
@@ -271,14 +298,18 @@ fn migration_preserves_seccomp_filters() {
 }
 
 /// A script that spends most of its time in the middle of an output line.
-const PARTIAL_LINES: &str = "i=0; while :; do i=$((i+1)); echo -n 'line '; sleep 0.02; echo $i; done";
+const PARTIAL_LINES: &str =
+    "i=0; while :; do i=$((i+1)); echo -n 'line '; sleep 0.02; echo $i; done";
 
 #[test]
 fn log_continues_mid_line() {
     let a = Node::new();
     let b = Node::new();
     let (mut first, mut container) = start_logging_script(&a, PARTIAL_LINES);
-    assert!(container.flush_output().is_err(), "flushing must be rejected while the container runs");
+    assert!(
+        container.flush_output().is_err(),
+        "flushing must be rejected while the container runs"
+    );
     for (node, name) in [(&b, "count-0@2"), (&a, "count-0@3")] {
         let checkpoint = dump_excluding_memory(&container, &first, &mut || {
             container.flush_output().map_err(|error| HookRefusal::because(error.to_string()))?;
@@ -309,11 +340,18 @@ fn pager_crash_kills_container_with_reason() {
     let (first, container) = start_logging_script(&a, LARGE);
     let checkpoint = dump_with_store(&container, &first);
     let second = b.script("count-0@2", LARGE);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    let (restored, mut events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     let shim = restored.status().expect("status").shim.pid;
     restored.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
-    while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. })) {}
-    assert!(restored.status().expect("status").loading_pages, "the pager must still be loading pages");
+    while !matches!(
+        events.next_within(TEST_TIMEOUT).expect("in time"),
+        Some(ShimEvent::Restored { .. })
+    ) {}
+    assert!(
+        restored.status().expect("status").loading_pages,
+        "the pager must still be loading pages"
+    );
     kill_pager_of(shim);
     let exit = wait_exit(&restored);
     assert_eq!(exit.signal, Some(libc::SIGKILL));
@@ -327,7 +365,8 @@ fn pager_crash_at_hook_aborts_restore() {
     let (first, container) = start_logging_script(&a, LARGE);
     let checkpoint = dump_with_store(&container, &first);
     let second = b.script("count-0@2", LARGE);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    let (restored, mut events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     kill_pager_of(restored.status().expect("status").shim.pid);
     match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
         ShimEvent::RestoreFailed { message } => assert!(message.contains("pager"), "{message}"),
@@ -337,10 +376,12 @@ fn pager_crash_at_hook_aborts_restore() {
 }
 
 fn kill_pager_of(shim: i32) {
-    let children = std::fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).expect("children");
+    let children =
+        std::fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).expect("children");
     let mut pids = children.split_ascii_whitespace().map(|pid| pid.parse().expect("a pid"));
     let is_pager = |pid: &i32| {
-        std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim() == "dray-pager")
+        std::fs::read_to_string(format!("/proc/{pid}/comm"))
+            .is_ok_and(|name| name.trim() == "dray-pager")
     };
     kill(Pid::from_raw(pids.find(is_pager).expect("a pager")), Signal::SIGKILL).expect("kill");
 }
@@ -354,7 +395,10 @@ fn rejects_memory_of_unknown_process() {
     let mut wrong = PageStore::create(&std::env::temp_dir(), 1 << 20).expect("a store");
     wrong.write(4711, 0x1000, &[1; 4096]).expect("store");
     wrong
-        .set_excluded(4711, [dray_migration::Span { start: 0x1000, end: 0x2000 }].into_iter().collect())
+        .set_excluded(
+            4711,
+            [dray_migration::Span { start: 0x1000, end: 0x2000 }].into_iter().collect(),
+        )
         .expect("few");
     checkpoint.memory.set(Some(wrong.seal().expect("seal")));
     let second = b.script("count-0@2", COUNTER);
@@ -375,9 +419,13 @@ fn restored_container_dies_with_shim() {
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (container, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    let (container, mut events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
-    while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. })) {}
+    while !matches!(
+        events.next_within(TEST_TIMEOUT).expect("in time"),
+        Some(ShimEvent::Restored { .. })
+    ) {}
     let init = container.init().expect("query the shim").expect("it runs");
     let shim = container.shim().expect("query the shim").expect("it runs");
     shim.kill().expect("kill");
@@ -391,7 +439,8 @@ fn abort_at_last_hook_cleans_up() {
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (restored, mut events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    let (restored, mut events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     let init = restored.init().expect("query the shim").expect("init exists");
     restored.reply_to_hook(RestoreHook::PostRestore, false).expect("reply to the hook");
     let event = events.next_within(TEST_TIMEOUT).expect("in time").expect("alive");
@@ -411,10 +460,14 @@ fn new_agent_replies_to_pending_hook() {
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
     drop(restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore));
-    let Adopted::Live(container, state) = b.other_agent().adopt(&second.instance).expect("adopt") else {
+    let Adopted::Live(container, state) = b.other_agent().adopt(&second.instance).expect("adopt")
+    else {
         panic!("the shim is gone")
     };
-    assert_eq!((state.phase, state.held), (ContainerPhase::Restoring, Some(RestoreHook::PostRestore)));
+    assert_eq!(
+        (state.phase, state.held),
+        (ContainerPhase::Restoring, Some(RestoreHook::PostRestore))
+    );
     container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
     eventually("the container resumes", || b.log(&second).len() > 3);
 }
@@ -426,12 +479,15 @@ fn expired_lease_blocks_restore() {
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (container, _events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
+    let (container, _events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::PostRestore);
     container.lease(Some(boot_ms() + 1)).expect("lease");
     eventually("fenced", || container.status().expect("status").fenced);
     assert!(container.reply_to_hook(RestoreHook::PostRestore, true).is_err());
     container.lease(Some(boot_ms() + 60_000)).expect("lease");
-    container.reply_to_hook(RestoreHook::PostRestore, true).expect("a renewed lease allows the restore");
+    container
+        .reply_to_hook(RestoreHook::PostRestore, true)
+        .expect("a renewed lease allows the restore");
     eventually("the container resumes", || b.log(&second).len() > 3);
 }
 
@@ -442,7 +498,8 @@ fn deletes_container_waiting_at_hook() {
     let (first, container) = start_counter(&a);
     let checkpoint = dump_container(&container, &first);
     let second = b.script("count-0@2", COUNTER);
-    let (container, _events) = restore_until(&b, &first, &second, &checkpoint, RestoreHook::SetupNamespaces);
+    let (container, _events) =
+        restore_until(&b, &first, &second, &checkpoint, RestoreHook::SetupNamespaces);
     let init = container.init().expect("query the shim").expect("init exists");
     b.runtime.delete(&second.instance).expect("delete");
     assert!(init.wait(Duration::ZERO).expect("wait"), "init is gone");

@@ -1,5 +1,5 @@
-//! Tests removal of maliciously deep directory trees. This file has a single test because it lowers the
-//! process-wide descriptor limit.
+//! Tests removal of maliciously deep directory trees. This file has a single test because it lowers
+//! the process-wide descriptor limit.
 
 use std::fs;
 use std::os::fd::OwnedFd;
@@ -40,7 +40,8 @@ fn removes_tree_deeper_than_stack_and_fd_limit() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: Some(DESCRIPTORS), ..limit }).expect("a limit");
     let remove = move || remove_tree(&deep).map(|()| deep.exists());
-    let removed = thread::Builder::new().stack_size(STACK_BYTES).spawn(remove).expect("a thread").join();
+    let removed =
+        thread::Builder::new().stack_size(STACK_BYTES).spawn(remove).expect("a thread").join();
     assert!(!removed.expect("the thread must not panic").expect("remove the tree"));
     assert!(kept.join("below").exists(), "symlink targets must be kept");
     remove_tree(&home.path().join("none")).expect("a missing directory is not an error");

@@ -15,7 +15,11 @@ fn exit_codes_and_signals_are_recorded() {
         let (exit, _) = node.run(&bundle);
         assert_eq!((exit.code, exit.signal, exit.oom), (code, signal, false), "{script}");
         let state = node.runtime.last_state(&bundle.instance).expect("read").expect("a record");
-        assert_eq!((state.phase, state.exit), (ContainerPhase::Exited, Some(exit)), "the record on disk");
+        assert_eq!(
+            (state.phase, state.exit),
+            (ContainerPhase::Exited, Some(exit)),
+            "the record on disk"
+        );
     };
     check("zero@1", "exit 0", 0, None);
     check("one@1", "exit 1", 1, None);
@@ -26,8 +30,8 @@ fn exit_codes_and_signals_are_recorded() {
 #[test]
 fn namespaces_isolate_container() {
     let node = Node::new();
-    let mut overrides = sh("echo $$ /proc/[0-9]*; hostname; id; cat /proc/self/uid_map; \
-                            grep -vc :/$ /proc/self/cgroup; ls /sys/class/net; grep -c . /proc/net/unix");
+    let mut overrides = sh("echo $$ /proc/[0-9]*; hostname; id; cat /proc/self/uid_map; grep -vc \
+                            :/$ /proc/self/cgroup; ls /sys/class/net; grep -c . /proc/net/unix");
     overrides.hostname = Some("box".into());
     let (exit, log) = node.run(&node.bundle("view@1", &overrides));
     assert_eq!(exit.code, 0, "{log:#?}");
@@ -91,13 +95,19 @@ fn missing_interpreter_fails_at_start() {
     let node = Node::new();
     let script = node.image().join("bin/script");
     std::fs::write(&script, "#!/bin/no-such-shell\n").expect("write");
-    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).expect("chmod");
-    let bundle = node
-        .bundle("script@1", &SpecOverrides { args: Some(vec!["script".into()]), ..SpecOverrides::default() });
+    std::fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("chmod");
+    let bundle = node.bundle(
+        "script@1",
+        &SpecOverrides { args: Some(vec!["script".into()]), ..SpecOverrides::default() },
+    );
     let container = node.runtime.create(&bundle).expect("the script exists and is executable");
     match container.start() {
         Err(RequestError::Refused(Refusal::Program { message, code: 127 })) => {
-            assert!(message.starts_with("interpreter of /bin/script not found in image"), "{message}");
+            assert!(
+                message.starts_with("interpreter of /bin/script not found in image"),
+                "{message}"
+            );
         }
         other => panic!("{other:?}"),
     }
@@ -132,8 +142,9 @@ fn seed_files_go_to_writable_layer() {
     assert_eq!((exit.code, log[0].as_str()), (0, "10.88.0.1 me"), "{log:#?}");
     assert!(log[1].contains(" 0        0 "), "owned by the container's root: {}", log[1]);
     let upper = bundle.upper_dir().join("etc/hosts");
-    let owner =
-        std::os::unix::fs::MetadataExt::uid(&std::fs::metadata(&upper).expect("in the upper directory"));
+    let owner = std::os::unix::fs::MetadataExt::uid(
+        &std::fs::metadata(&upper).expect("in the upper directory"),
+    );
     assert_eq!(owner, 0, "IDs on disk must not be shifted");
     assert!(!node.image().join("etc/hosts").exists(), "the image is untouched");
 }
@@ -143,17 +154,20 @@ fn image_cannot_redirect_a_seeded_executable() {
     let node = Node::new();
     std::os::unix::fs::symlink("/bin/sh", node.image().join("init")).expect("symlink");
     let mut bundle = node.script("redirected@1", "true");
-    bundle.files =
-        vec![SeedFile { path: "/init".into(), content: SeedContent::Executable("/bin/true".into()) }];
-    let error = node.runtime.create(&bundle).map(drop).expect_err("the symlink must not be followed");
+    bundle.files = vec![SeedFile {
+        path: "/init".into(),
+        content: SeedContent::Executable("/bin/true".into()),
+    }];
+    let error =
+        node.runtime.create(&bundle).map(drop).expect_err("the symlink must not be followed");
     assert!(format!("{error:?}").contains("/init"), "{error:?}");
 }
 
 #[test]
 fn runs_in_host_user_namespace() {
     let node = Node::new();
-    let mut bundle =
-        node.script("host@1", "cat /proc/self/uid_map; echo x > /made; grep CapEff /proc/self/status");
+    let mut bundle = node
+        .script("host@1", "cat /proc/self/uid_map; echo x > /made; grep CapEff /proc/self/status");
     bundle.idmap = None;
     let (exit, log) = node.run(&bundle);
     assert_eq!(exit.code, 0, "{log:#?}");
@@ -163,8 +177,8 @@ fn runs_in_host_user_namespace() {
 #[test]
 fn layers_stack_in_order() {
     let node = Node::new();
-    let mut bundle =
-        node.script("layers@1", "cat /which; ls /etc/gone /etc/passwd; echo own > /which; cat /which");
+    let mut bundle = node
+        .script("layers@1", "cat /which; ls /etc/gone /etc/passwd; echo own > /which; cat /which");
     for number in 1..=40 {
         let layer = node.dir.path().join(format!("layer-{number}"));
         std::fs::create_dir_all(layer.join("etc")).expect("mkdir");
@@ -179,7 +193,8 @@ fn layers_stack_in_order() {
     nix::sys::stat::mknod(&gone, nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::empty(), 0)
         .expect("mknod");
     let (_, log) = node.run(&bundle);
-    let (mut stdout, stderr): (Vec<_>, Vec<_>) = log.into_iter().partition(|line| !line.starts_with("ls:"));
+    let (mut stdout, stderr): (Vec<_>, Vec<_>) =
+        log.into_iter().partition(|line| !line.starts_with("ls:"));
     stdout.sort();
     assert_eq!(stdout, ["/etc/passwd", "layer 40", "own"]);
     assert_eq!(stderr, ["ls: /etc/gone: No such file or directory"]);
@@ -193,5 +208,8 @@ fn creates_cwd_and_renames_image_directory() {
     let bundle = node.bundle("rename@1", &overrides);
     assert_eq!(node.run(&bundle).1, ["/srv/app", "group", "passwd"]);
     // If rename(2) had failed, `mv` would have copied the files into the upper directory.
-    assert_eq!(std::fs::read_dir(bundle.upper_dir().join("srv/app/here")).expect("renamed").count(), 0);
+    assert_eq!(
+        std::fs::read_dir(bundle.upper_dir().join("srv/app/here")).expect("renamed").count(),
+        0
+    );
 }

@@ -1,22 +1,25 @@
 //! The containers of an instance (a task on this node, comparable to a Pod sandbox).
 //!
-//! The main container is named after the instance (`site-0@3`), so a single-container task needs no extra
-//! state. Each secondary container (sidecar or init container) is a separate runtime container
-//! (`site-0@3.writer`) with its own shim, cgroup and directories. The container list is written to disk
-//! before the first container is created, so the agent can find them all without an assignment.
+//! The main container is named after the instance (`site-0@3`), so a single-container task needs no
+//! extra state. Each secondary container (sidecar or init container) is a separate runtime
+//! container (`site-0@3.writer`) with its own shim, cgroup and directories. The container list is
+//! written to disk before the first container is created, so the agent can find them all without an
+//! assignment.
 
-use crate::files::{read_json, remove_file, write_json, write_json_durably};
-use crate::machine::{Machine, private_dir};
+use std::fmt;
+use std::path::PathBuf;
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::multi_container::{ExitCause, ExitedContainer};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Container;
-use std::fmt;
-use std::path::PathBuf;
 
-/// File in the directory of a sidecar or init container, recording that it has finished while the task keeps
-/// running.
+use crate::files::{read_json, remove_file, write_json, write_json_durably};
+use crate::machine::{Machine, private_dir};
+
+/// File in the directory of a sidecar or init container, recording that it has finished while the
+/// task keeps running.
 const FINISHED_FILE: &str = "finished.json";
 
 /// File in a restarted sidecar's directory that holds its number of consecutive earlier exits.
@@ -29,15 +32,15 @@ const CAUSE_FILE: &str = "cause.json";
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct InstanceContainer {
     pub(crate) instance: InstanceId,
-    /// The container's position in its task: zero for the main container. Sidecars and init containers follow
-    /// in template order.
+    /// The container's position in its task: zero for the main container. Sidecars and init
+    /// containers follow in template order.
     pub(crate) number: u32,
     /// The container's name in the task's template. May be empty in a single-container task.
     pub(crate) name: String,
 }
 
-/// A value that names a container on this node: an [`InstanceContainer`], or the ID of a task instance, which
-/// stands for its main container.
+/// A value that names a container on this node: an [`InstanceContainer`], or the ID of a task
+/// instance, which stands for its main container.
 pub(crate) trait ContainerName: fmt::Display + Sync {}
 
 impl ContainerName for InstanceId {}
@@ -60,15 +63,22 @@ impl InstanceContainer {
         id: &InstanceId,
         task: &'a TaskAssignment,
     ) -> Vec<(InstanceContainer, &'a Container)> {
-        let containers = [task.template.container()].into_iter().chain(task.template.secondary_containers());
-        let member =
-            |name: &String, number| InstanceContainer { instance: id.clone(), number, name: name.clone() };
+        let containers =
+            [task.template.container()].into_iter().chain(task.template.secondary_containers());
+        let member = |name: &String, number| InstanceContainer {
+            instance: id.clone(),
+            number,
+            name: name.clone(),
+        };
         containers.zip(0..).map(|(one, number)| (member(&one.name, number), one)).collect()
     }
 
-    /// Lists the containers in a task's template, each with a copy of the task reduced to that single
-    /// container.
-    pub(crate) fn all_of(id: &InstanceId, task: &TaskAssignment) -> Vec<(InstanceContainer, TaskAssignment)> {
+    /// Lists the containers in a task's template, each with a copy of the task reduced to that
+    /// single container.
+    pub(crate) fn all_of(
+        id: &InstanceId,
+        task: &TaskAssignment,
+    ) -> Vec<(InstanceContainer, TaskAssignment)> {
         let containers = InstanceContainer::containers(id, task).into_iter();
         containers.map(|(member, one)| (member, task.with_only(one))).collect()
     }
@@ -83,8 +93,13 @@ impl InstanceContainer {
             .into_iter()
             .find(|(member, _)| name.is_empty() || member.name == name);
         found.with_context(|| {
-            let names: Vec<&str> = task.template.containers.iter().map(|one| one.name.as_str()).collect();
-            format!("task {} has no container {name:?}; choose one of: {}", id.task, names.join(", "))
+            let names: Vec<&str> =
+                task.template.containers.iter().map(|one| one.name.as_str()).collect();
+            format!(
+                "task {} has no container {name:?}; choose one of: {}",
+                id.task,
+                names.join(", ")
+            )
         })
     }
 
@@ -107,14 +122,20 @@ impl InstanceContainer {
         if self.is_main() { error } else { error.context(format!("container {}", self.name)) }
     }
 
-    /// The exit record of this sidecar or init container, if it has finished while the task keeps running.
+    /// The exit record of this sidecar or init container, if it has finished while the task keeps
+    /// running.
     pub(crate) fn finished(&self, machine: &Machine) -> Option<ExitedContainer> {
         self.secondary_name().and_then(|_| read_json(&file(machine, self, FINISHED_FILE)).ok()?)
     }
 
     /// Records that this sidecar or init container has finished while the task keeps running.
-    pub(crate) fn record_finished(&self, machine: &Machine, finished: &ExitedContainer) -> Result<()> {
-        // No fsync: this is written during a freeze, and the task would not survive a power loss anyway.
+    pub(crate) fn record_finished(
+        &self,
+        machine: &Machine,
+        finished: &ExitedContainer,
+    ) -> Result<()> {
+        // No fsync: this is written during a freeze, and the task would not survive a power loss
+        // anyway.
         write_json(&file(machine, self, FINISHED_FILE), finished)
     }
 
@@ -137,40 +158,58 @@ pub(crate) fn instance_of(name: &str) -> Option<InstanceId> {
 }
 
 /// All containers of a task instance, main container first.
-pub(crate) fn list_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
+pub(crate) fn list_containers(
+    machine: &Machine,
+    id: &InstanceId,
+) -> Result<Vec<InstanceContainer>> {
     let names = read_json(&list_file(machine, id))?.unwrap_or_else(|| vec![String::new()]);
     let container = |(name, number)| InstanceContainer { instance: id.clone(), number, name };
     Ok(names.into_iter().zip(0..).map(container).collect())
 }
 
-/// The containers of a task instance that have not finished, main container first. Only these are frozen and
-/// migrated.
-pub(crate) fn active_containers(machine: &Machine, id: &InstanceId) -> Result<Vec<InstanceContainer>> {
+/// The containers of a task instance that have not finished, main container first. Only these are
+/// frozen and migrated.
+pub(crate) fn active_containers(
+    machine: &Machine,
+    id: &InstanceId,
+) -> Result<Vec<InstanceContainer>> {
     let mut containers = list_containers(machine, id)?;
     containers.retain(|member| member.finished(machine).is_none());
     Ok(containers)
 }
 
 /// Writes a task instance's container list to disk. A single-container task needs no list.
-pub(crate) fn write_container_list(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
-    let names: Vec<String> =
-        InstanceContainer::containers(id, task).into_iter().map(|(member, _)| member.name).collect();
+pub(crate) fn write_container_list(
+    machine: &Machine,
+    id: &InstanceId,
+    task: &TaskAssignment,
+) -> Result<()> {
+    let names: Vec<String> = InstanceContainer::containers(id, task)
+        .into_iter()
+        .map(|(member, _)| member.name)
+        .collect();
     private_dir(&list_dir(machine))?;
     write_json_durably(&list_file(machine, id), &names)
 }
 
-/// Removes a task instance's container list from disk. Call this after all its containers have been removed.
+/// Removes a task instance's container list from disk. Call this after all its containers have been
+/// removed.
 pub(crate) fn remove_container_list(machine: &Machine, id: &InstanceId) -> Result<()> {
     remove_file(&list_file(machine, id))
 }
 
-/// The recorded cause of a task's exit: the exit of a sidecar or init container, or a kill by the agent.
+/// The recorded cause of a task's exit: the exit of a sidecar or init container, or a kill by the
+/// agent.
 pub(crate) fn exit_cause(machine: &Machine, id: &InstanceId) -> Option<ExitCause> {
     cause_files(machine, id).iter().find_map(|file| read_json(file).ok()?)
 }
 
 /// Records which container caused the task to exit. The first recorded cause wins.
-pub(crate) fn record_exit_cause(machine: &Machine, id: &InstanceId, first: &ExitCause) -> Result<()> {
+pub(crate) fn record_exit_cause(
+    machine: &Machine,
+    id: &InstanceId,
+    first: &ExitCause,
+) -> Result<()> {
     if exit_cause(machine, id).is_some() {
         return Ok(());
     }
@@ -178,8 +217,8 @@ pub(crate) fn record_exit_cause(machine: &Machine, id: &InstanceId, first: &Exit
     write_json_durably(&durable, first).or_else(|_| write_json_durably(&spare, first))
 }
 
-/// Paths of the file that records why a task exited: on disk, and a fallback in the run directory for when
-/// the disk is full.
+/// Paths of the file that records why a task exited: on disk, and a fallback in the run directory
+/// for when the disk is full.
 fn cause_files(machine: &Machine, id: &InstanceId) -> [PathBuf; 2] {
     [file(machine, id, CAUSE_FILE), machine.instance_run_dir(id).join(CAUSE_FILE)]
 }

@@ -1,14 +1,16 @@
 //! Reads a container's cumulative counters, and keeps them going across a migration.
 
-use super::containers::InstanceContainer;
-use crate::files::{read_json, write_json};
-use crate::machine::Machine;
+use std::collections::{BTreeMap, HashMap};
+use std::os::unix::fs::MetadataExt;
+
 use anyhow::Result;
 use dray_agent_core::counters::{Arrival, Counter, Totals};
 use dray_network::address::host_end_name;
 use dray_runtime::{CgroupUsage, SPEC_FILE};
-use std::collections::{BTreeMap, HashMap};
-use std::os::unix::fs::MetadataExt;
+
+use super::containers::InstanceContainer;
+use crate::files::{read_json, write_json};
+use crate::machine::Machine;
 
 const FILE: &str = "counters.json";
 
@@ -33,14 +35,22 @@ pub(crate) fn read_totals(
 }
 
 /// Makes a restored container's totals continue from those on the migration's source.
-pub(crate) fn continue_totals(machine: &Machine, member: &InstanceContainer, carried: Totals) -> Result<()> {
+pub(crate) fn continue_totals(
+    machine: &Machine,
+    member: &InstanceContainer,
+    carried: Totals,
+) -> Result<()> {
     // The new link has only counted the task's own packets, so it needs no baseline.
     let (_, own) = read_own(machine, member, &Links(HashMap::new()))?;
     write_json(&machine.instance_run_dir(member).join(FILE), &Arrival { carried, own })
 }
 
 /// Returns a container's usage, and what this node has counted.
-fn read_own(machine: &Machine, member: &InstanceContainer, links: &Links) -> Result<(CgroupUsage, Totals)> {
+fn read_own(
+    machine: &Machine,
+    member: &InstanceContainer,
+    links: &Links,
+) -> Result<(CgroupUsage, Totals)> {
     let created = machine.instance_dir(member).join(SPEC_FILE).metadata()?;
     let usage = machine.cgroup(member).usage()?;
     let mut counters = BTreeMap::from([
@@ -60,10 +70,15 @@ fn read_own(machine: &Machine, member: &InstanceContainer, links: &Links) -> Res
         ]);
     }
     if let Some(io) = usage.io {
-        counters.extend([(Counter::ReadBytes, io.read_bytes), (Counter::WrittenBytes, io.written_bytes)]);
+        counters.extend([
+            (Counter::ReadBytes, io.read_bytes),
+            (Counter::WrittenBytes, io.written_bytes),
+        ]);
     }
-    // A task's containers share one link, which counts for the main one. Its host end receives what the task sends.
-    if let Some(link) = links.0.get(&host_end_name(&member.instance.to_string())).filter(|_| member.is_main())
+    // A task's containers share one link, which counts for the main one. Its host end receives what
+    // the task sends.
+    if let Some(link) =
+        links.0.get(&host_end_name(&member.instance.to_string())).filter(|_| member.is_main())
     {
         counters.extend([
             (Counter::ReceivedBytes, link.sent_bytes),

@@ -1,12 +1,13 @@
 //! What a task needs from the node that it migrates to, or that restores its checkpoint.
 
+use std::collections::BTreeMap;
+
 use dray_agent_core::identity::FileIdentity;
 use dray_migration::preflight::TargetRequirements;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
-/// A task's requirements, sent from migration source to target: what its processes need, the usage that
-/// counts against the target's limits, and the numbers that its files must keep.
+/// A task's requirements, sent from migration source to target: what its processes need, the usage
+/// that counts against the target's limits, and the numbers that its files must keep.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct TaskDemand {
@@ -14,7 +15,8 @@ pub(crate) struct TaskDemand {
     pub(crate) needs: TargetRequirements,
     /// The usage of the largest writable layer among the task's containers.
     pub(crate) written_bytes: u64,
-    /// The part of the needed disk space that each volume occupies, by [`dray_model::VolumeDir::lineage`].
+    /// The part of the needed disk space that each volume occupies, by
+    /// [`dray_model::VolumeDir::lineage`].
     pub(crate) volume_bytes: BTreeMap<String, u64>,
     pub(crate) identity: FileIdentity,
 }

@@ -2,34 +2,43 @@
 //!
 //! The file is part of the container's writable layer, so a migration carries it over unchanged.
 
-use super::{list_containers, upper_dir};
-use crate::files::PathContext as _;
-use crate::machine::Machine;
-use anyhow::{Context as _, Result};
-use dray_model::ids::InstanceId;
-use dray_runtime::{SeedContent, SeedFile};
 use std::fs;
 use std::path::Path;
 
-/// Name of the file in a container whose random ID changes on every restore from a checkpoint. It is directly
-/// under `/`, where no volume can hide it and its path has no symlinks.
+use anyhow::{Context as _, Result};
+use dray_model::ids::InstanceId;
+use dray_runtime::{SeedContent, SeedFile};
+
+use super::{list_containers, upper_dir};
+use crate::files::PathContext as _;
+use crate::machine::Machine;
+
+/// Name of the file in a container whose random ID changes on every restore from a checkpoint. It
+/// is directly under `/`, where no volume can hide it and its path has no symlinks.
 const GENERATION_FILE: &str = ".dray-generation";
 
-/// The initial `/.dray-generation` file for a container that starts from its container image. The random ID
-/// in it changes on every restore from a checkpoint.
+/// The initial `/.dray-generation` file for a container that starts from its container image. The
+/// random ID in it changes on every restore from a checkpoint.
 pub(crate) fn first_generation() -> Result<SeedFile> {
-    Ok(SeedFile { path: Path::new("/").join(GENERATION_FILE), content: SeedContent::Text(new_id()?) })
+    Ok(SeedFile {
+        path: Path::new("/").join(GENERATION_FILE),
+        content: SeedContent::Text(new_id()?),
+    })
 }
 
-/// Writes a new random ID to each container's `/.dray-generation`, so that applications can detect the
-/// restore. The containers' files must already be extracted from the checkpoint, but not in use yet.
+/// Writes a new random ID to each container's `/.dray-generation`, so that applications can detect
+/// the restore. The containers' files must already be extracted from the checkpoint, but not in use
+/// yet.
 pub(crate) fn next_generation(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in list_containers(machine, id)? {
         let file = upper_dir(machine, &member).join(GENERATION_FILE);
         let new = new_id()?;
-        // The container may have replaced the file with a symlink. Also, CRIU rejects an open file whose size
-        // has changed.
-        if file.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() == new.len() as u64) {
+        // The container may have replaced the file with a symlink. Also, CRIU rejects an open file
+        // whose size has changed.
+        if file
+            .symlink_metadata()
+            .is_ok_and(|found| found.is_file() && found.len() == new.len() as u64)
+        {
             fs::write(&file, new).failed_to("write", &file)?;
         }
     }

@@ -4,14 +4,16 @@
 //! its memory limit would be killed, and a CPU limit would stretch the freeze. The original limits
 //! are saved to a file, so that a restarted agent restores them, too.
 
-use super::{InstanceContainer, active_containers};
-use crate::files::{read_json, remove_file, write_json};
-use crate::machine::Machine;
+use std::path::PathBuf;
+
 use anyhow::Result;
 use dray_model::ids::InstanceId;
 use dray_runtime::CpuQuota;
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+
+use super::{InstanceContainer, active_containers};
+use crate::files::{read_json, remove_file, write_json};
+use crate::machine::Machine;
 
 /// The worst case is a container full of idle threads. Each uses about 35 KiB, and 60 KiB more
 /// while it is restored.
@@ -23,8 +25,8 @@ struct SavedLimits {
     cpu: CpuQuota,
 }
 
-/// Restores the CPU limits alone, which needn't wait for CRIU to exit. [`restore_limits`] must follow,
-/// and reports any error.
+/// Restores the CPU limits alone, which needn't wait for CRIU to exit. [`restore_limits`] must
+/// follow, and reports any error.
 pub(crate) fn restore_cpu_limits(machine: &Machine, members: &[InstanceContainer]) {
     for member in members {
         if let Ok(Some(SavedLimits { cpu, .. })) = read_json(&member.limits_file(machine))
@@ -40,13 +42,17 @@ pub(crate) fn restore_cpu_limits(machine: &Machine, members: &[InstanceContainer
 pub(crate) fn restore_limits(machine: &Machine, id: &InstanceId) {
     for member in active_containers(machine, id).into_iter().flatten() {
         if let Err(error) = member.restore_limits(machine) {
-            tracing::error!(instance = %member, "failed to restore the container's limits: {error:#}");
+            tracing::error!(
+                instance = %member,
+                "failed to restore the container's limits: {error:#}"
+            );
         }
     }
 }
 
 impl InstanceContainer {
-    /// This is a step of its own to keep the disk out of the freeze. The container must not be throttled.
+    /// This is a step of its own to keep the disk out of the freeze. The container must not be
+    /// throttled.
     pub(crate) fn save_limits(&self, machine: &Machine) -> Result<()> {
         let file = self.limits_file(machine);
         // The current limits may be raised ones.

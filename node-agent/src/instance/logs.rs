@@ -1,12 +1,14 @@
-//! Locations of a task's logs: one for the current container, and one for the container before the last
-//! restart. Both migrate with the task.
+//! Locations of a task's logs: one for the current container, and one for the container before the
+//! last restart. Both migrate with the task.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use dray_model::ids::InstanceId;
 
 use super::{ContainerName, InstanceContainer, list_containers};
 use crate::machine::Machine;
 use crate::transfer::Archive;
-use anyhow::Result;
-use dray_model::ids::InstanceId;
-use std::path::PathBuf;
 
 /// The log directory of a container's current run.
 pub(crate) fn log_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
@@ -16,17 +18,28 @@ pub(crate) fn log_dir(machine: &Machine, id: &impl ContainerName) -> PathBuf {
 /// The log directory of the previous container, from before the last restart.
 pub(crate) fn previous_log_dir(machine: &Machine, member: &InstanceContainer) -> PathBuf {
     // The `@` tells the sidecar `shop` of `db-0` from the task `db-0.shop`.
-    machine.config.data_dir.join("previous").join(format!("{}@{}", member.instance.task, member.suffix()))
+    machine.config.data_dir.join("previous").join(format!(
+        "{}@{}",
+        member.instance.task,
+        member.suffix()
+    ))
 }
 
-/// A task instance's existing log directories, each with the ID of the archive that transfers it in a
-/// migration.
+/// A task instance's existing log directories, each with the ID of the archive that transfers it in
+/// a migration.
 pub(crate) fn log_trees(machine: &Machine, id: &InstanceId) -> Result<Vec<(Archive, PathBuf)>> {
     let both = |member: &InstanceContainer| {
         [
             (Archive::Log.for_container(member.secondary_name()), log_dir(machine, member)),
-            (Archive::PreviousLog.for_container(member.secondary_name()), previous_log_dir(machine, member)),
+            (
+                Archive::PreviousLog.for_container(member.secondary_name()),
+                previous_log_dir(machine, member),
+            ),
         ]
     };
-    Ok(list_containers(machine, id)?.iter().flat_map(both).filter(|(_, dir)| dir.is_dir()).collect())
+    Ok(list_containers(machine, id)?
+        .iter()
+        .flat_map(both)
+        .filter(|(_, dir)| dir.is_dir())
+        .collect())
 }

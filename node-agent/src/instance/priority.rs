@@ -1,31 +1,35 @@
 //! Gives a task that is being dumped or restored CPU priority over the node's other containers.
 //!
-//! A freeze involves hundreds of short steps by the agent, the shim, CRIU and the task's own processes. On a
-//! busy node, each step would wait for a CPU. So all other containers run in the idle scheduling class while
-//! any freeze is in progress, and get whatever CPU time is left. Their weights are not saved, because they
-//! can be derived from the assignment.
+//! A freeze involves hundreds of short steps by the agent, the shim, CRIU and the task's own
+//! processes. On a busy node, each step would wait for a CPU. So all other containers run in the
+//! idle scheduling class while any freeze is in progress, and get whatever CPU time is left. Their
+//! weights are not saved, because they can be derived from the assignment.
 
-use super::InstanceContainer;
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use dray_model::ids::InstanceId;
 use dray_model::spec::Resources;
 use dray_runtime::CpuClass;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
-/// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the guard is
-/// dropped when the restore ends, but the task stays frozen until the migration is committed.
+use super::InstanceContainer;
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+
+/// How long a migrating task keeps its CPU priority after the guard is dropped. On the target, the
+/// guard is dropped when the restore ends, but the task stays frozen until the migration is
+/// committed.
 const PRIORITY_LINGER: Duration = Duration::from_millis(200);
-/// How long a container is assumed to stay in the idle class. It leaves that if it is started again.
+/// How long a container is assumed to stay in the idle class. It leaves that if it is started
+/// again.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what other
-/// containers leave unused.
+/// CPU shares of a container without a CPU request. Equivalent to a request of 10m, so it gets what
+/// other containers leave unused.
 const UNRESERVED_SHARES: u64 = 10;
-/// Minimum CPU shares of a container that has priority while it is dumped or restored. It competes with the
-/// other containers, each of which still has a weight of 3 in the idle scheduling class.
+/// Minimum CPU shares of a container that has priority while it is dumped or restored. It competes
+/// with the other containers, each of which still has a weight of 3 in the idle scheduling class.
 const FREEZING_SHARES: u64 = 1024;
 
 static PRIORITIES: Mutex<Priorities> =
@@ -38,14 +42,14 @@ struct Priorities {
     idled_at: BTreeMap<InstanceId, Instant>,
 }
 
-/// Guard that gives a task being dumped or restored CPU priority over the node's other containers, until
-/// dropped.
+/// Guard that gives a task being dumped or restored CPU priority over the node's other containers,
+/// until dropped.
 #[derive(Debug)]
 pub(crate) struct FreezePriority(Machine, NodeHandle, InstanceId);
 
 impl FreezePriority {
-    /// Gives the task instance CPU priority over the node's other containers. Blocks for a few cgroup writes
-    /// per container on the node.
+    /// Gives the task instance CPU priority over the node's other containers. Blocks for a few
+    /// cgroup writes per container on the node.
     pub(crate) fn new(machine: &Machine, node: &NodeHandle, id: &InstanceId) -> FreezePriority {
         update(machine, node, |freezing| freezing.push(id.clone()));
         FreezePriority(machine.clone(), node.clone(), id.clone())
@@ -100,7 +104,11 @@ fn update(machine: &Machine, node: &NodeHandle, change: impl FnOnce(&mut Vec<Ins
                 (false, false) => CpuClass::Idle,
             };
             if let Err(error) = machine.cgroup(&member).set_cpu_class(class) {
-                tracing::warn!(instance = %member, "failed to set the scheduling class: {:#}", anyhow::anyhow!(error));
+                tracing::warn!(
+                    instance = %member,
+                    "failed to set the scheduling class: {:#}",
+                    anyhow::anyhow!(error)
+                );
             }
         }
     }

@@ -1,9 +1,10 @@
 //! A thread-safe map keyed by the ID of a task instance.
 
-use dray_model::ids::InstanceId;
-use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use dray_model::ids::InstanceId;
+use parking_lot::{Mutex, MutexGuard};
 
 /// A thread-safe map keyed by the ID of a task instance. Cheap to clone; clones share the same map.
 #[derive(Debug)]

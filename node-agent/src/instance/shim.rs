@@ -1,21 +1,25 @@
-//! Connects to a container's shim, the process that supervises the container and outlives the agent.
+//! Connects to a container's shim, the process that supervises the container and outlives the
+//! agent.
 
-use super::ContainerName;
-use crate::machine::Machine;
+use std::path::PathBuf;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail};
 use dray_linux::error::OsError;
 use dray_migration::Freezer;
 use dray_runtime::{AdoptError, Adopted, Bundle, Cgroup, Container, ShimState};
-use std::path::PathBuf;
-use std::time::Duration;
+
+use super::ContainerName;
+use crate::machine::Machine;
 
 /// Delay before retrying a request to an unresponsive shim (a container's parent process).
 const SHIM_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Converts the name of a task instance or of one of its containers to the container runtime's ID.
 pub(crate) fn runtime_id(id: &impl ContainerName) -> dray_runtime::InstanceId {
-    dray_runtime::InstanceId::new(id.to_string())
-        .unwrap_or_else(|error| unreachable!("instance IDs are always valid directory names: {error}"))
+    dray_runtime::InstanceId::new(id.to_string()).unwrap_or_else(|error| {
+        unreachable!("instance IDs are always valid directory names: {error}")
+    })
 }
 
 /// Lookups of a container's resources on this node.
@@ -52,11 +56,14 @@ impl Machine {
     }
 
     pub(crate) fn freezer(&self, id: &impl ContainerName) -> Result<Freezer> {
-        Ok(Freezer::at(self.cgroup(id).freezer_dir().context("the container's cgroup has no freezer")?)?)
+        Ok(Freezer::at(
+            self.cgroup(id).freezer_dir().context("the container's cgroup has no freezer")?,
+        )?)
     }
 }
 
-/// Reconnects to a container's shim. May never return: retries until the shim responds or is confirmed dead.
+/// Reconnects to a container's shim. May never return: retries until the shim responds or is
+/// confirmed dead.
 pub(crate) async fn find(machine: &Machine, id: &impl ContainerName) -> Result<Adopted, OsError> {
     loop {
         let name = runtime_id(id);

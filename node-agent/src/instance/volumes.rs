@@ -11,8 +11,11 @@
 mod copy;
 pub(crate) mod fill;
 
-use crate::files::PathContext as _;
-use crate::machine::{Machine, any_loop_minor, private_dir};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_migration::watches::watched_devices;
 use dray_model::VolumeDir;
@@ -24,10 +27,9 @@ use dray_runtime::{Mount, bind_exclusive, remove_tree};
 use dray_volume as volume;
 use dray_volume::{AttachError, GrowError, LoopDevice, MountError, Provisioning, VolumeIoError};
 use rustix::fs::{major, minor, stat};
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
-use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+
+use crate::files::PathContext as _;
+use crate::machine::{Machine, any_loop_minor, private_dir};
 
 /// A volume's directory on this node's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +41,8 @@ pub(crate) struct LocalVolume {
 impl LocalVolume {
     fn at(machine: &Machine, dir: PathBuf) -> Self {
         let thick = Provisioning::Thick { reserve_bytes: machine.limits.reserve.bytes };
-        let provisioning = if machine.config.limits.thick_volumes { thick } else { Provisioning::Thin };
+        let provisioning =
+            if machine.config.limits.thick_volumes { thick } else { Provisioning::Thin };
         Self { dir, provisioning }
     }
 
@@ -76,7 +79,8 @@ impl LocalVolume {
         volume::usage(&self.image(), &self.mount_point()).map_or(0, |usage| usage.used_bytes)
     }
 
-    /// Mounts the volume unless it is mounted. Its loop device gets the number `minor`, if that is free.
+    /// Mounts the volume unless it is mounted. Its loop device gets the number `minor`, if that is
+    /// free.
     fn mount(&self, minor: u32) -> Result<(), MountError> {
         if self.is_mounted() {
             return Ok(());
@@ -89,8 +93,8 @@ impl LocalVolume {
         volume::mount_device(device, self.provisioning, &self.image(), &self.mount_point())
     }
 
-    /// If the volume was a replica until now, completes or rolls back a replicated snapshot that was
-    /// interrupted while being applied to it.
+    /// If the volume was a replica until now, completes or rolls back a replicated snapshot that
+    /// was interrupted while being applied to it.
     pub(crate) fn finish_replication(&self) -> Result<()> {
         if self.image().try_exists()? && !self.is_mounted() {
             volume::recover_replica(&self.dir)?;
@@ -109,8 +113,8 @@ impl LocalVolume {
         Ok(std::fs::create_dir_all(self.mount_point())?)
     }
 
-    /// Deletes the volume's directory. Allowed only for volumes that the cluster state (Raft log) doesn't
-    /// list or has released for deletion.
+    /// Deletes the volume's directory. Allowed only for volumes that the cluster state (Raft log)
+    /// doesn't list or has released for deletion.
     pub(crate) fn remove(&self) -> Result<()> {
         remove_tree(&self.dir).failed_to("remove", &self.dir)
     }
@@ -153,12 +157,14 @@ pub(crate) fn attach_volume(image: &Path, minor: u32) -> Result<LoopDevice, Atta
     }
 }
 
-/// Both reading the pages that the target's agent has cached and writing them back would bypass I/O limits.
+/// Both reading the pages that the target's agent has cached and writing them back would bypass I/O
+/// limits.
 pub(crate) fn may_warm_up(task: &TaskAssignment) -> bool {
     task.template.containers.iter().all(|container| container.io_limits == IoLimits::default())
 }
 
-/// Whether processes may notice that files in a mounted volume are opened, by an inotify watch or a lease.
+/// Whether processes may notice that files in a mounted volume are opened, by an inotify watch or a
+/// lease.
 pub(crate) fn notices_opens(pids: &[i32], mount_point: &Path) -> bool {
     let (Ok(root), Ok(locks)) = (stat(mount_point), std::fs::read_to_string("/proc/locks")) else {
         return true;
@@ -179,8 +185,8 @@ pub(crate) fn local_volume(machine: &Machine, dir: &VolumeDir) -> LocalVolume {
     LocalVolume::at(machine, machine.config.data_dir.join("volumes").join(dir.as_str()))
 }
 
-/// File metadata of the disk image of every complete volume or volume replica on this node, by volume
-/// directory.
+/// File metadata of the disk image of every complete volume or volume replica on this node, by
+/// volume directory.
 pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, std::fs::Metadata>> {
     let mut stored = BTreeMap::new();
     for (name, _) in entries(&machine.config.data_dir.join("volumes"))? {
@@ -194,7 +200,8 @@ pub(crate) fn stored_volumes(machine: &Machine) -> Result<BTreeMap<VolumeDir, st
     Ok(stored)
 }
 
-/// The directory of symlinks to a task instance's volumes. A symlink entitles the instance to use the volume.
+/// The directory of symlinks to a task instance's volumes. A symlink entitles the instance to use
+/// the volume.
 fn links_dir(machine: &Machine, id: &InstanceId) -> PathBuf {
     machine.config.run_dir.join("volumes").join(id.to_string())
 }
@@ -224,9 +231,9 @@ fn link(machine: &Machine, id: &InstanceId, volumes: &[VolumeAssignment]) -> Res
     let link = || {
         remove_tree(&dir)?;
         std::fs::create_dir_all(&dir)?;
-        volumes
-            .iter()
-            .try_for_each(|volume| symlink(local_volume(machine, &volume.dir).dir, dir.join(&volume.name)))
+        volumes.iter().try_for_each(|volume| {
+            symlink(local_volume(machine, &volume.dir).dir, dir.join(&volume.name))
+        })
     };
     link().with_context(|| format!("failed to link the volumes of {id} in {}", dir.display()))
 }
@@ -264,34 +271,40 @@ pub(crate) fn open_volumes(
             VolumeContents::InUse => Err(anyhow::anyhow!("volume is not mounted")),
             VolumeContents::Incoming => local.create_dirs(),
         };
-        match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name)) {
-            // The container doesn't mount this volume and can run without it, but the task can't migrate.
+        match opened.with_context(|| format!("failed to open volume {}/{}", task.task, volume.name))
+        {
+            // The container doesn't mount this volume and can run without it, but the task can't
+            // migrate.
             Err(error) if !wanted.iter().any(|wanted| wanted.name == volume.name) => {
-                tracing::warn!(instance = %id, "ignoring a volume that the container does not mount: {error:#}");
+                tracing::warn!(
+                    instance = %id,
+                    "ignoring a volume that the container does not mount: {error:#}"
+                );
             }
             opened => opened?,
         }
     }
     let mount = |wanted: &VolumeMount| {
         let volume = task.volumes.iter().find(|volume| volume.name == wanted.name);
-        let volume =
-            volume.with_context(|| format!("volume {} not found in the task's assignment", wanted.name))?;
+        let volume = volume.with_context(|| {
+            format!("volume {} not found in the task's assignment", wanted.name)
+        })?;
         let source = local_volume(machine, &volume.dir).mount_point();
         Ok(bind_exclusive(&source, Path::new(&wanted.mount_path), wanted.read_only))
     };
     wanted.iter().map(mount).collect()
 }
 
-/// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error and is
-/// never recreated empty.
+/// Mounts a volume, creating it if it is new. A previously used volume that is missing is an error
+/// and is never recreated empty.
 fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()> {
     local.finish_replication()?;
     ensure!(
         local.image().exists() || !volume.used,
-        "the volume's data is no longer on this node's disk ({} is missing). Restore the file; or, if it has a replica, run \
-        `clusterctl volume failover`; or, if `clusterctl get volumes` \
-        lists another copy, scale the workload to 0 and run `clusterctl volume attach`. To discard the data, run \
-        `clusterctl delete volume` instead",
+        "the volume's data is no longer on this node's disk ({} is missing). Restore the file; \
+         or, if it has a replica, run `clusterctl volume failover`; or, if `clusterctl get \
+         volumes` lists another copy, scale the workload to 0 and run `clusterctl volume attach`. \
+         To discard the data, run `clusterctl delete volume` instead",
         local.image().display()
     );
     // A new mount replays the journal, which makes the volume writable again after a full disk.
@@ -313,23 +326,33 @@ fn open(local: &LocalVolume, volume: &VolumeAssignment, minor: u32) -> Result<()
             }
             Err(error) => Err(error.into()),
         },
-        Err(GrowError::Failed(VolumeIoError { cause, .. })) if cause.kind() == ErrorKind::StorageFull => {
-            tracing::warn!(volume = volume.name, "failed to resize volume, keeping its old size: {cause}");
+        Err(GrowError::Failed(VolumeIoError { cause, .. }))
+            if cause.kind() == ErrorKind::StorageFull =>
+        {
+            tracing::warn!(
+                volume = volume.name,
+                "failed to resize volume, keeping its old size: {cause}"
+            );
             Ok(())
         }
         grown => Ok(grown?),
     }
 }
 
-/// Grows a running task's volumes to their assigned size. Returns the reason if a resize must wait for the
-/// task to restart.
-pub(crate) fn grow_in_use(machine: &Machine, volumes: &[VolumeAssignment]) -> Result<Option<String>> {
+/// Grows a running task's volumes to their assigned size. Returns the reason if a resize must wait
+/// for the task to restart.
+pub(crate) fn grow_in_use(
+    machine: &Machine,
+    volumes: &[VolumeAssignment],
+) -> Result<Option<String>> {
     let mut waits = None;
     for volume in volumes {
         match grow(&local_volume(machine, &volume.dir), volume.size_bytes) {
             Err(error @ GrowError::Refused { .. }) => {
-                waits =
-                    Some(format!("volume {} will be resized when the task restarts: {error}", volume.name));
+                waits = Some(format!(
+                    "volume {} will be resized when the task restarts: {error}",
+                    volume.name
+                ));
             }
             grown => grown.with_context(|| format!("failed to resize volume {}", volume.name))?,
         }
@@ -341,10 +364,11 @@ pub(crate) fn grow_in_use(machine: &Machine, volumes: &[VolumeAssignment]) -> Re
 fn grow(local: &LocalVolume, size_bytes: u64) -> Result<(), GrowError> {
     let image = local.image();
     let growing = local.resize_marker();
-    let failed =
-        |cause| GrowError::Failed(VolumeIoError { operation: "enlarge", path: image.clone(), cause });
-    // The image file grows before its filesystem does, so its length is meaningless after an interrupted
-    // resize.
+    let failed = |cause| {
+        GrowError::Failed(VolumeIoError { operation: "enlarge", path: image.clone(), cause })
+    };
+    // The image file grows before its filesystem does, so its length is meaningless after an
+    // interrupted resize.
     if !growing.exists() && std::fs::metadata(&image).map_err(failed)?.len() >= size_bytes {
         return Ok(());
     }
@@ -362,11 +386,13 @@ fn grow_unmounted(local: &LocalVolume, size_bytes: u64, minor: u32) -> Result<()
     grown
 }
 
-/// Removes volume imports that a previous agent process left unfinished. They were never recorded in the
-/// cluster state.
+/// Removes volume imports that a previous agent process left unfinished. They were never recorded
+/// in the cluster state.
 pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
     for (name, dir) in entries(&machine.config.data_dir.join("volumes"))? {
-        if name.parse().is_ok_and(|dir: VolumeDir| dir.is_imported()) && !dir.join("image").try_exists()? {
+        if name.parse().is_ok_and(|dir: VolumeDir| dir.is_imported())
+            && !dir.join("image").try_exists()?
+        {
             tracing::info!(volume = name, "removing interrupted volume import");
             remove_tree(&dir)?;
         }
@@ -374,8 +400,8 @@ pub(crate) fn sweep_imports(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-/// Unmounts and releases a task instance's volumes when the instance is removed. Partially received volumes
-/// are deleted, unless the cluster keeps them for another attempt.
+/// Unmounts and releases a task instance's volumes when the instance is removed. Partially received
+/// volumes are deleted, unless the cluster keeps them for another attempt.
 pub(crate) fn close_volumes(
     machine: &Machine,
     id: &InstanceId,
@@ -392,8 +418,8 @@ pub(crate) fn close_volumes(
     remove_tree(&dir).failed_to("remove", &dir)
 }
 
-/// Deletes a volume whose deletion the cluster has committed to the Raft log. Fails if a task instance still
-/// uses the volume.
+/// Deletes a volume whose deletion the cluster has committed to the Raft log. Fails if a task
+/// instance still uses the volume.
 pub(crate) fn discard(machine: &Machine, dir: &VolumeDir) -> Result<()> {
     let local = local_volume(machine, dir);
     if let Some(user) = user(machine, &local)? {
@@ -430,7 +456,8 @@ fn linked_instances(machine: &Machine) -> Result<Vec<InstanceId>> {
     instances(&machine.config.run_dir.join("volumes"))
 }
 
-/// Releases the volumes of all other instances. A previous agent may have died after deleting their containers.
+/// Releases the volumes of all other instances. A previous agent may have died after deleting their
+/// containers.
 pub(crate) fn close_volumes_except(
     machine: &Machine,
     existing: &BTreeSet<InstanceId>,

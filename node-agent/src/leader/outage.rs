@@ -1,12 +1,14 @@
-//! Extends the lease of this node's containers during a control plane outage, when no node can reach a
-//! leader.
+//! Extends the lease of this node's containers during a control plane outage, when no node can
+//! reach a leader.
+
+use std::time::Duration;
+
+use dray_linux::clock::boot_ms;
+use futures::future::join_all;
 
 use super::SessionContext;
 use crate::handle::NodeMessage;
 use crate::rpc;
-use dray_linux::clock::boot_ms;
-use futures::future::join_all;
-use std::time::Duration;
 
 /// Interval between checks of how long the node's lease (its right to run containers) has left.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,9 +26,10 @@ pub(crate) async fn extend_leases(SessionContext { machine, node, contact, .. }:
         }
 
         let assignment = node.assignment();
-        let answers =
-            join_all(assignment.peers.iter().map(|(name, peer)| rpc::ask_silence(&machine, name, peer)))
-                .await;
+        let answers = join_all(
+            assignment.peers.iter().map(|(name, peer)| rpc::ask_silence(&machine, name, peer)),
+        )
+        .await;
         if lease.is_outage(&answers) {
             tracing::debug!("extending lease: no node can reach a leader");
             contact.extend(asked_ms);

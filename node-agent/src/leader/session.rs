@@ -1,21 +1,23 @@
 //! The agent's session with the leading scheduler, a bidirectional gRPC stream.
 //!
-//! The agent connects to any scheduler, and a follower redirects it to the leader. The agent then sends its
-//! hello, receives the full assignment followed by diffs, and sends heartbeats and reports until the stream
-//! breaks. Each new session reports the full state again.
+//! The agent connects to any scheduler, and a follower redirects it to the leader. The agent then
+//! sends its hello, receives the full assignment followed by diffs, and sends heartbeats and
+//! reports until the stream breaks. Each new session reports the full state again.
 
-use super::{ReportSources, SessionContext};
-use crate::handle::{NodeMessage, publish};
-use crate::instance::stored_volumes;
-use crate::machine::NodeAddressing;
-use crate::monitoring::usage;
-use crate::transfer::LiveProgress;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail};
 use dray_agent_core::StatusReports;
 use dray_agent_core::report::checkpoint_file_reports;
 use dray_discovery::{DiscoveryError, LeaderDiscovery, LeaderSession};
 use dray_linux::clock::{boot_ms, unix_ms};
-use dray_model::assignment::{Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome};
+use dray_model::assignment::{
+    Assignment, AssignmentDiff, ImageReport, ReplicaReport, ReplicationOutcome,
+};
 use dray_model::ids::{CheckpointName, MigrationId};
 use dray_model::node_probe::{NodeProbe, ProbeFailures};
 use dray_model::{LogPosition, VolumeDir};
@@ -23,34 +25,42 @@ use dray_proto::convert::{histories_from_wire, report_with_histories};
 use dray_proto::internal::agent_message::Message as ToScheduler;
 use dray_proto::internal::scheduler_message::Message as FromScheduler;
 use dray_proto::internal::{
-    AgentMessage, CatalogApplied, Heartbeat, Hello, Renewal, Report, SchedulerMessage, TransferProgress,
-    VolumeOnDisk, Welcome,
+    AgentMessage, CatalogApplied, Heartbeat, Hello, Renewal, Report, SchedulerMessage,
+    TransferProgress, VolumeOnDisk, Welcome,
 };
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Streaming;
 
+use super::{ReportSources, SessionContext};
+use crate::handle::{NodeMessage, publish};
+use crate::instance::stored_volumes;
+use crate::machine::NodeAddressing;
+use crate::monitoring::usage;
+use crate::transfer::LiveProgress;
+
 /// Timeout for a scheduler to accept the connection and to send its welcome message.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
-/// Interval between migration progress reports to the leader, and the longest that a status report waits.
+/// Interval between migration progress reports to the leader, and the longest that a status report
+/// waits.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maintains a session with the leader for the lifetime of the agent, reconnecting as needed.
 pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
     let machine = &agent.machine;
-    let mut search =
-        LeaderDiscovery::new(machine.credentials.clone(), &machine.config.schedulers, 0, |endpoint| endpoint);
+    let mut search = LeaderDiscovery::new(
+        machine.credentials.clone(),
+        &machine.config.schedulers,
+        0,
+        |endpoint| endpoint,
+    );
     let mut refusals = BTreeSet::new();
     let mut is_on_hold = false;
     loop {
         search.set_schedulers(agent.node.schedulers(&machine.config.schedulers));
         let attached = attach(&agent, &mut search, update.clone(), is_on_hold).await;
-        let refusal = attached.as_ref().err().and_then(|error| error.downcast_ref::<DiscoveryError>());
+        let refusal =
+            attached.as_ref().err().and_then(|error| error.downcast_ref::<DiscoveryError>());
         is_on_hold |= refusal.is_some_and(DiscoveryError::is_on_hold);
         is_on_hold &= !refusal.is_some_and(DiscoveryError::is_too_large);
         match attached {
@@ -58,8 +68,9 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
                 refusals = BTreeSet::new();
                 is_on_hold = false;
                 let ended = session.run().await;
-                let ended =
-                    ended.err().unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
+                let ended = ended
+                    .err()
+                    .unwrap_or_else(|| anyhow::anyhow!("the scheduler closed the session"));
                 tracing::warn!("disconnected from the leader: {ended:#}");
                 drop(session);
 
@@ -72,7 +83,8 @@ pub(crate) async fn run_sessions(agent: SessionContext, update: ReportSources) {
             Err(error) => match error.downcast_ref().and_then(DiscoveryError::permanent_refusal) {
                 Some(message) if refusals.insert(message.clone()) => {
                     tracing::error!(
-                        "a scheduler rejected this agent; leaving containers, images and volumes untouched: {message}"
+                        "a scheduler rejected this agent; leaving containers, images and volumes \
+                         untouched: {message}"
                     );
                 }
                 Some(_) | None => tracing::debug!("failed to connect to the leader: {error:#}"),
@@ -91,21 +103,34 @@ async fn attach(
     update.shares.mark_unchanged();
     let hello = (agent.machine.config.name.clone(), agent.machine.current_info());
     let volumes = agent.machine.blocking(stored_volumes).await;
-    // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk can still
-    // connect and be drained.
+    // The list only adds volumes to the Raft log, so omitting it is safe. A node with a bad disk
+    // can still connect and be drained.
     let volumes = volumes.unwrap_or_else(|error| {
-        agent.node.warn(None, "VolumesUnreadable", format!("failed to list this node's volumes: {error:#}"));
+        agent.node.warn(
+            None,
+            "VolumesUnreadable",
+            format!("failed to list this node's volumes: {error:#}"),
+        );
         BTreeMap::new()
     });
     let stored = |image: &Metadata| {
-        let modified_ms = image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
-        VolumeOnDisk { size_bytes: image.len(), modified_ms: u64::try_from(modified_ms).unwrap_or(0) }
+        let modified_ms =
+            image.mtime().saturating_mul(1000).saturating_add(image.mtime_nsec() / 1_000_000);
+        VolumeOnDisk {
+            size_bytes: image.len(),
+            modified_ms: u64::try_from(modified_ms).unwrap_or(0),
+        }
     };
     let volumes = volumes.into_iter().map(|(dir, image)| (dir.into(), stored(&image))).collect();
     let assignment = if is_on_hold { Some(last_assignment(agent).await.into()) } else { None };
-    let hello =
-        Hello { seen: agent.node.assignment().position.map(Into::into), volumes, assignment, ..hello.into() };
-    let LeaderSession { scheduler, sender, receiver } = search.attach(hello, WELCOME_TIMEOUT).await?;
+    let hello = Hello {
+        seen: agent.node.assignment().position.map(Into::into),
+        volumes,
+        assignment,
+        ..hello.into()
+    };
+    let LeaderSession { scheduler, sender, receiver } =
+        search.attach(hello, WELCOME_TIMEOUT).await?;
     let session = Session::start(agent.clone(), sender, receiver, update).await?;
     tracing::info!(scheduler, "connected to the leader");
     Ok(session)
@@ -160,10 +185,12 @@ impl Session {
         let Some(FromScheduler::Welcome(welcome)) = first.and_then(|first| first.message) else {
             bail!("scheduler did not send a welcome message");
         };
-        // The scheduler has already checked the log position. Check again, because this node's containers are
-        // at stake.
-        let position: LogPosition =
-            welcome.position.context("scheduler's welcome message has no Raft log position")?.into();
+        // The scheduler has already checked the log position. Check again, because this node's
+        // containers are at stake.
+        let position: LogPosition = welcome
+            .position
+            .context("scheduler's welcome message has no Raft log position")?
+            .into();
         agent.node.assignment().position.map_or(Ok(()), |seen| position.check_follows(&seen))?;
         let place = parse_addressing(&welcome)?;
         agent.contact.welcome(welcome.lease_ms);
@@ -201,8 +228,8 @@ impl Session {
         applied.mark_changed();
         loop {
             tokio::select! {
-                // All arms are cancel-safe: pending messages and changes are kept until polled again, and a
-                // missed tick fires immediately.
+                // All arms are cancel-safe: pending messages and changes are kept until polled
+                // again, and a missed tick fires immediately.
                 received = self.incoming.message() => match received? {
                     Some(SchedulerMessage { message: Some(message) }) => self.handle_message(message).await?,
                     Some(SchedulerMessage { message: None }) => {}
@@ -254,9 +281,11 @@ impl Session {
                 usage::adopt(&self.sources.usage, histories_from_wire(&histories, unix_ms()))
             }
             FromScheduler::Renewal(renewal) => self.renew(&renewal)?,
-            FromScheduler::CatalogConfirmed(index) => publish(&self.agent.deregistration.confirmed, index),
-            // Renewing the lease thaws fenced containers, which must wait until the full assignment has
-            // arrived.
+            FromScheduler::CatalogConfirmed(index) => {
+                publish(&self.agent.deregistration.confirmed, index)
+            }
+            // Renewing the lease thaws fenced containers, which must wait until the full assignment
+            // has arrived.
             FromScheduler::HeartbeatAck(_) if self.assignment.generation == 0 => {}
             FromScheduler::HeartbeatAck(ack) => {
                 let later = self.pending_heartbeats.split_off(&(ack.sequence + 1));
@@ -270,7 +299,8 @@ impl Session {
         Ok(())
     }
 
-    /// Applies a renewal at once, and saves it in the background, so that a slow disk delays no heartbeat.
+    /// Applies a renewal at once, and saves it in the background, so that a slow disk delays no
+    /// heartbeat.
     fn renew(&self, renewal: &Renewal) -> Result<()> {
         let SessionContext { machine, node, .. } = self.agent.clone();
         machine.credentials.renew(renewal).context("failed to renew the node's certificate")?;
@@ -287,9 +317,10 @@ impl Session {
         Ok(())
     }
 
-    /// Passes a new assignment (this node's desired state) to the node actor. If it adds peer nodes,
-    /// acknowledges it with an immediate heartbeat. A node extends its own lease by querying its peers, so
-    /// the leader must know which peers it has to tell when the lease would expire in a partition.
+    /// Passes a new assignment (this node's desired state) to the node actor. If it adds peer
+    /// nodes, acknowledges it with an immediate heartbeat. A node extends its own lease by querying
+    /// its peers, so the leader must know which peers it has to tell when the lease would expire in
+    /// a partition.
     async fn forward_assignment(&mut self, meets_peers: bool) -> Result<()> {
         let generation = self.assignment.generation;
         self.agent.node.send(NodeMessage::Assigned(Arc::new(self.assignment.clone()))).await;
@@ -302,13 +333,16 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a heartbeat to the leader. Fails if an earlier heartbeat has gone unacknowledged for a third of
-    /// the lease, so that the agent reconnects early: the leader may have been replaced, and a migrating task
-    /// stays frozen until the agent reaches the new one.
+    /// Sends a heartbeat to the leader. Fails if an earlier heartbeat has gone unacknowledged for a
+    /// third of the lease, so that the agent reconnects early: the leader may have been replaced,
+    /// and a migrating task stays frozen until the agent reaches the new one.
     async fn send_heartbeat(&mut self) -> Result<()> {
         let now_ms = boot_ms();
-        let waits =
-            self.pending_heartbeats.values().next().map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
+        let waits = self
+            .pending_heartbeats
+            .values()
+            .next()
+            .map_or(0, |sent_ms| now_ms.saturating_sub(*sent_ms));
         if Duration::from_millis(waits) > (self.lease / 3).max(self.heartbeat * 2) {
             bail!("scheduler has not acknowledged a heartbeat for {waits} ms");
         }
@@ -316,8 +350,12 @@ impl Session {
         self.sequence += 1;
         self.pending_heartbeats.insert(self.sequence, now_ms);
         let generation = self.agent.node.assignment().generation;
-        self.send(ToScheduler::Heartbeat(Heartbeat { sequence: self.sequence, generation, is_unanswered }))
-            .await
+        self.send(ToScheduler::Heartbeat(Heartbeat {
+            sequence: self.sequence,
+            generation,
+            is_unanswered,
+        }))
+        .await
     }
 
     async fn report_catalog(&self, wants_confirmation: bool) -> Result<()> {
@@ -334,11 +372,12 @@ impl Session {
         self.report(Report { tasks, migrations, checkpoints, ..Report::default() }).await
     }
 
-    /// A node without a disk can't be relied on to stop or migrate its tasks. So it ends its session once
-    /// it has said why, and they fail over when their leases have expired.
+    /// A node without a disk can't be relied on to stop or migrate its tasks. So it ends its
+    /// session once it has said why, and they fail over when their leases have expired.
     async fn report_failures(&self, now: Option<ProbeFailures>) -> Result<()> {
         let Some(now) = now else { return Ok(()) };
-        let messages = now.iter().map(|(probe, message)| (probe.to_string(), message.clone())).collect();
+        let messages =
+            now.iter().map(|(probe, message)| (probe.to_string(), message.clone())).collect();
         self.report(Report {
             failures: Some(dray_proto::internal::ProbeFailures { messages }),
             ..Report::default()
@@ -364,8 +403,12 @@ impl Session {
     async fn report_checkpoints(&mut self, now: BTreeMap<CheckpointName, String>) -> Result<()> {
         let all_checkpoints = self.sent.checkpoints.is_none();
         let sent = self.sent.checkpoints.take().unwrap_or_default();
-        let changes =
-            checkpoint_file_reports(&now, &sent, &self.assignment, self.agent.machine.config.listen);
+        let changes = checkpoint_file_reports(
+            &now,
+            &sent,
+            &self.assignment,
+            self.agent.machine.config.listen,
+        );
         let checkpoints = changes.into_iter().map(Into::into).collect();
         self.sent.checkpoints = Some(now);
         self.report(Report { checkpoints, all_checkpoints, ..Report::default() }).await
@@ -378,18 +421,23 @@ impl Session {
         self.report(Report { discarded_volumes, ..Report::default() }).await
     }
 
-    async fn report_replicas(&mut self, now: BTreeMap<VolumeDir, ReplicationOutcome>) -> Result<()> {
+    async fn report_replicas(
+        &mut self,
+        now: BTreeMap<VolumeDir, ReplicationOutcome>,
+    ) -> Result<()> {
         let new = now.iter().filter(|(dir, outcome)| {
-            **outcome == ReplicationOutcome::Missing || self.sent.replicas.get(*dir) != Some(outcome)
+            **outcome == ReplicationOutcome::Missing
+                || self.sent.replicas.get(*dir) != Some(outcome)
         });
-        let new = new.map(|(dir, outcome)| ReplicaReport { dir: dir.clone(), outcome: outcome.clone() });
+        let new =
+            new.map(|(dir, outcome)| ReplicaReport { dir: dir.clone(), outcome: outcome.clone() });
         let replicas = new.map(Into::into).collect();
         self.sent.replicas = now;
         self.report(Report { replicas, ..Report::default() }).await
     }
 
-    /// Reports resource usage and returns whether anything was sent. A session's first report includes the
-    /// full histories, because the leader may be new.
+    /// Reports resource usage and returns whether anything was sent. A session's first report
+    /// includes the full histories, because the leader may be new.
     async fn report_usage(&self, has_sent_histories: bool) -> Result<bool> {
         let report = match &*self.sources.usage.borrow() {
             histories if histories.other.is_none() => return Ok(false),
@@ -411,7 +459,11 @@ impl Session {
 
     /// Sends a report unless it is empty.
     async fn report(&self, report: Report) -> Result<()> {
-        if report == Report::default() { Ok(()) } else { self.send(ToScheduler::Report(report)).await }
+        if report == Report::default() {
+            Ok(())
+        } else {
+            self.send(ToScheduler::Report(report)).await
+        }
     }
 
     async fn send(&self, message: ToScheduler) -> Result<()> {
@@ -429,6 +481,9 @@ async fn changed<T: Clone>(source: &mut watch::Receiver<T>) -> Result<T> {
 fn parse_addressing(welcome: &Welcome) -> Result<NodeAddressing> {
     Ok(NodeAddressing {
         cidr: welcome.cluster_cidr.parse().map_err(|e: String| anyhow::anyhow!(e))?,
-        overlay_ip: welcome.overlay_ip.parse().context("invalid overlay_ip in the welcome message")?,
+        overlay_ip: welcome
+            .overlay_ip
+            .parse()
+            .context("invalid overlay_ip in the welcome message")?,
     })
 }

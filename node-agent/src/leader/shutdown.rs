@@ -1,16 +1,18 @@
-//! `dray-node-agent --drain`: drains this node before its machine shuts down. The running agent does the work; this
-//! process only asks the schedulers for it, and waits.
+//! `dray-node-agent --drain`: drains this node before its machine shuts down. The running agent
+//! does the work; this process only asks the schedulers for it, and waits.
 
-use crate::machine::Config;
-use crate::node::StateStore;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, anyhow, bail};
 use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::Credentials;
 use dray_proto::internal::shutdown_service_client::ShutdownServiceClient;
 use dray_proto::internal::{DrainSelfRequest, DrainSelfResponse};
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
+
+use crate::machine::Config;
+use crate::node::StateStore;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,7 +27,8 @@ pub(crate) async fn drain(config: &Config) -> Result<()> {
     }
     let credentials = Credentials::load(&config.tls)?;
     let known = StateStore::open(config)?.read()?.assignment.schedulers.clone();
-    let schedulers: Vec<SocketAddr> = known.into_iter().chain(config.schedulers.iter().copied()).collect();
+    let schedulers: Vec<SocketAddr> =
+        known.into_iter().chain(config.schedulers.iter().copied()).collect();
     let started = Instant::now();
     let mut answered = Instant::now();
     let mut last = String::new();
@@ -56,7 +59,8 @@ async fn ask(
     schedulers: &[SocketAddr],
     within: Duration,
 ) -> Result<DrainSelfResponse> {
-    let request = DrainSelfRequest { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
+    let request =
+        DrainSelfRequest { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
     let call = |scheduler: &SocketAddr| {
         let channel = credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler);
         Box::pin(async move {

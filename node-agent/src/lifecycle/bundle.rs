@@ -1,16 +1,12 @@
-//! Builds the runtime bundle (OCI spec, layers, cgroup, mounts) for a container from its task assignment and
-//! image.
+//! Builds the runtime bundle (OCI spec, layers, cgroup, mounts) for a container from its task
+//! assignment and image.
 //!
-//! Only directory paths depend on the node, so the source and target of a migration create identical
-//! containers.
+//! Only directory paths depend on the node, so the source and target of a migration create
+//! identical containers.
 
-use super::Lifecycle;
-use super::sandbox::{confine, id_map, resolve_seed_paths};
-use crate::instance::{
-    InstanceContainer, VolumeContents, cpu_shares, fill_volumes, first_generation, open_volumes, runtime_id,
-    writable_dir,
-};
-use crate::machine::{Config, Machine, mounted_share};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_image::{ImageConfig, ImageFiles};
 use dray_model::assignment::{ImageAssignment, TaskAssignment};
@@ -20,22 +16,28 @@ use dray_model::sandbox::IoLimits;
 use dray_model::spec::{Container, HostPath, Resources};
 use dray_network::address::host_end_name;
 use dray_runtime::{
-    Bundle, CgroupLimits, ContainerRole, CpuQuota, LogLimits, Mount, SeedContent, SeedFile, SpecOverrides,
-    bind_shared, build_spec,
+    Bundle, CgroupLimits, ContainerRole, CpuQuota, LogLimits, Mount, SeedContent, SeedFile,
+    SpecOverrides, bind_shared, build_spec,
 };
-use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+
+use super::Lifecycle;
+use super::sandbox::{confine, id_map, resolve_seed_paths};
+use crate::instance::{
+    InstanceContainer, VolumeContents, cpu_shares, fill_volumes, first_generation, open_volumes,
+    runtime_id, writable_dir,
+};
+use crate::machine::{Config, Machine, mounted_share};
 
 /// The period of CPU quotas, in µs. This is the kernel's default.
 pub(crate) const CPU_PERIOD_US: u64 = 100_000;
-/// Path on the node of the init binary that containers with `init: true` run, from Debian's package `tini`.
-/// Docker uses the same one.
+/// Path on the node of the init binary that containers with `init: true` run, from Debian's package
+/// `tini`. Docker uses the same one.
 const HOST_INIT: &str = "/usr/bin/tini-static";
 /// Where a container sees its copy of [`HOST_INIT`].
 const CONTAINER_INIT: &str = "/.dray-init";
 
-/// Builds one container's runtime bundle (OCI spec, layers, cgroup, mounts) from its unpacked image layers.
-/// The template of `task` must contain only this container.
+/// Builds one container's runtime bundle (OCI spec, layers, cgroup, mounts) from its unpacked image
+/// layers. The template of `task` must contain only this container.
 pub(super) async fn bundle(
     lifecycle: &Lifecycle,
     member: &InstanceContainer,
@@ -55,18 +57,28 @@ pub(super) async fn bundle(
     let writable_dir = writable_dir(&lifecycle.machine, member);
     let make = move |machine: &Machine| {
         let image = image_config(machine, image.as_ref())?;
-        let user =
-            container.user.clone().or_else(|| Some(image.user.clone()).filter(|user| !user.is_empty()));
+        let user = container
+            .user
+            .clone()
+            .or_else(|| Some(image.user.clone()).filter(|user| !user.is_empty()));
         let mut mounts = open_volumes(machine, &own_id, &task, contents)?;
         mounts.extend(host_directories(machine, &container)?);
         // Mount secret and config files last, because they may be located inside the other mounts.
         let provided = secrets.provide(&fetched)?;
         mounts.extend(provided.mounts);
         let limits = limits(container.resources, machine.cpu_limit_millis());
-        let oom_score_adj = Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
-        let mut own =
-            SpecOverrides { mounts, limits, oom_score_adj, ..overrides(&container, &image, &own_id) };
-        super::cpu_baseline::add_switches(&mut own.env, task.template.cpu_baseline.unwrap_or_default());
+        let oom_score_adj =
+            Some(oom_score_adj(container.resources, machine.about.capacity.memory_bytes));
+        let mut own = SpecOverrides {
+            mounts,
+            limits,
+            oom_score_adj,
+            ..overrides(&container, &image, &own_id)
+        };
+        super::cpu_baseline::add_switches(
+            &mut own.env,
+            task.template.cpu_baseline.unwrap_or_default(),
+        );
         let init = container.init.then(|| add_init(&mut own, contents)).transpose()?;
         let files = ImageFiles::new(&layers);
         if contents == VolumeContents::Local {
@@ -104,8 +116,12 @@ pub(super) async fn bundle(
     lifecycle.run_tracked(id, make).await
 }
 
-/// Returns the fields of a container's records in the journal. Those without `DRAY_` are the ones that Docker sets.
-fn journal_fields(id: &InstanceId, container: &Container) -> std::collections::BTreeMap<String, String> {
+/// Returns the fields of a container's records in the journal. Those without `DRAY_` are the ones
+/// that Docker sets.
+fn journal_fields(
+    id: &InstanceId,
+    container: &Container,
+) -> std::collections::BTreeMap<String, String> {
     let task = &id.task;
     let fields = [
         ("SYSLOG_IDENTIFIER", task.to_string()),
@@ -118,31 +134,35 @@ fn journal_fields(id: &InstanceId, container: &Container) -> std::collections::B
     fields.into_iter().map(|(name, value)| (name.into(), value)).collect()
 }
 
-/// Makes the container's command run under the init process tini. Returns the tini binary as a file to copy
-/// into the container.
+/// Makes the container's command run under the init process tini. Returns the tini binary as a file
+/// to copy into the container.
 fn add_init(overrides: &mut SpecOverrides, contents: VolumeContents) -> Result<SeedFile> {
     ensure!(
         contents != VolumeContents::Local || Path::new(HOST_INIT).exists(),
         "`init: true` needs {HOST_INIT} on the node: install the package `tini`"
     );
     // With -s, tini also reaps orphans if it isn't PID 1, as with `shareProcessNamespace`.
-    overrides.entrypoint.get_or_insert_default().splice(..0, [CONTAINER_INIT, "-s", "--"].map(String::from));
+    overrides
+        .entrypoint
+        .get_or_insert_default()
+        .splice(..0, [CONTAINER_INIT, "-s", "--"].map(String::from));
     Ok(SeedFile { path: CONTAINER_INIT.into(), content: SeedContent::Executable(HOST_INIT.into()) })
 }
 
-/// Validates a container's `hostPaths` against the directories that this node allows, and returns their bind
-/// mounts.
+/// Validates a container's `hostPaths` against the directories that this node allows, and returns
+/// their bind mounts.
 fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Mount>> {
     let Config { host_paths, shared_paths, .. } = &machine.config;
     let mount = |wanted: &HostPath| {
         let path = Path::new(&wanted.path);
         let read_only = wanted.read_only;
         let offer = host_paths.iter().chain(shared_paths).find(|offer| offer.path == wanted.path);
-        let offer =
-            offer.with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
+        let offer = offer
+            .with_context(|| format!("host path {} is not allowed on this node", wanted.path))?;
         ensure!(
             offer.writable || read_only,
-            "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator to configure \"{0}:rw\"",
+            "host path {0} is read-only on this node: set `readOnly: true`, or ask the operator \
+             to configure \"{0}:rw\"",
             wanted.path
         );
         ensure!(path.is_dir(), "host path {} is not a directory on this node", wanted.path);
@@ -153,9 +173,11 @@ fn host_directories(machine: &Machine, container: &Container) -> Result<Vec<Moun
             "shared path {} is not mounted on this node",
             wanted.path
         );
-        if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path) {
+        if let Some(below) = mounted_below(&std::fs::read_to_string("/proc/self/mountinfo")?, path)
+        {
             bail!(
-                "submount {below:?} of the host path would not be visible in the container: allow it as a separate host path, and unmount it here"
+                "submount {below:?} of the host path would not be visible in the container: allow \
+                 it as a separate host path, and unmount it here"
             );
         }
         Ok(bind_shared(path, Path::new(&wanted.mount_path), read_only))
@@ -180,7 +202,11 @@ pub(super) fn stop_signal(machine: &Machine, image: Option<&ImageAssignment>) ->
     image_config(machine, image).ok()?.stop_signal
 }
 
-pub(super) fn overrides(container: &Container, image: &ImageConfig, id: &InstanceId) -> SpecOverrides {
+pub(super) fn overrides(
+    container: &Container,
+    image: &ImageConfig,
+    id: &InstanceId,
+) -> SpecOverrides {
     let own = !container.command.is_empty();
     let entrypoint = if own { &container.command } else { &image.entrypoint };
     let args = match (container.args.is_empty(), own) {
@@ -209,10 +235,10 @@ fn host_name(container: &Container, id: &InstanceId) -> String {
     container.hostname.clone().unwrap_or_else(|| id.task.short())
 }
 
-/// Ranks containers for the OOM killer like Kubernetes' QoS classes: those without a memory request are
-/// killed first, then those furthest above their request. The kernel adds each process's share of memory, in
-/// thousandths. A container that can't exceed its request gets zero, because a lower value needs a capability
-/// that root lacks on some nodes.
+/// Ranks containers for the OOM killer like Kubernetes' QoS classes: those without a memory request
+/// are killed first, then those furthest above their request. The kernel adds each process's share
+/// of memory, in thousandths. A container that can't exceed its request gets zero, because a lower
+/// value needs a capability that root lacks on some nodes.
 fn oom_score_adj(Resources { requests, limits }: Resources, capacity_bytes: u64) -> i32 {
     let Some(request) = requests.memory.or(limits.memory) else { return 1000 };
     let reserved_permille =
@@ -233,8 +259,8 @@ pub(super) fn cpu_quota(millis: Option<u64>) -> CpuQuota {
     }
 }
 
-/// Converts resources to cgroup limits. The CPU limit is capped at the node's, because cgroup v1 rejects a
-/// quota above the parent's.
+/// Converts resources to cgroup limits. The CPU limit is capped at the node's, because cgroup v1
+/// rejects a quota above the parent's.
 pub(super) fn limits(
     Resources { requests, limits }: Resources,
     node_cpu_millis: Option<u64>,
@@ -244,7 +270,8 @@ pub(super) fn limits(
     let most = ResourceAmounts::from(limits);
     CgroupLimits {
         cpu_shares: Some(cpu_shares(Resources { requests, limits })),
-        cpu_quota_us: cpu_quota(some(most.cpu_millis.min(node_cpu_millis.unwrap_or(u64::MAX)))).quota_us,
+        cpu_quota_us: cpu_quota(some(most.cpu_millis.min(node_cpu_millis.unwrap_or(u64::MAX))))
+            .quota_us,
         cpu_period_us: some(most.cpu_millis).map(|_| CPU_PERIOD_US),
         memory_bytes: some(most.memory_bytes),
         memory_reservation_bytes: some(asked.memory_bytes),
@@ -252,27 +279,35 @@ pub(super) fn limits(
     }
 }
 
-/// Generates `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`. They replace the image's files, but are
-/// skipped where a mount covers them.
-fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Container) -> Vec<SeedFile> {
+/// Generates `/etc/hostname`, `/etc/hosts` and `/etc/resolv.conf`. They replace the image's files,
+/// but are skipped where a mount covers them.
+fn seeds(
+    id: &InstanceId,
+    ip: Ipv4Addr,
+    resolver: Ipv4Addr,
+    container: &Container,
+) -> Vec<SeedFile> {
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
     let mut mounted = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path));
     if mounted.any(|dir| Path::new("/etc").starts_with(dir)) {
         return Vec::new();
     }
-    // The first name is the canonical one. By default, it is one that other namespaces can resolve too.
+    // The first name is the canonical one. By default, it is one that other namespaces can resolve
+    // too.
     let mut names: Vec<String> =
         container.hostname.iter().cloned().chain([id.task.to_string(), id.task.short()]).collect();
     names.dedup();
     let name = host_name(container, id);
     let names = names.join(" ");
-    let file =
-        |path: &str, content: String| SeedFile { path: path.into(), content: SeedContent::Text(content) };
+    let file = |path: &str, content: String| SeedFile {
+        path: path.into(),
+        content: SeedContent::Text(content),
+    };
     let mut seeds = vec![
         file("/etc/hostname", format!("{name}\n")),
         file("/etc/hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n{ip}\t{names}\n")),
-        // DNS is down for a second or two while the agent restarts. musl treats the timeout as the total for
-        // all attempts.
+        // DNS is down for a second or two while the agent restarts. musl treats the timeout as the
+        // total for all attempts.
         file("/etc/resolv.conf", format!("nameserver {resolver}\noptions timeout:4 attempts:4\n")),
     ];
     seeds.retain(|seed| !container.files.iter().any(|file| seed.path.starts_with(&file.path)));
@@ -281,8 +316,9 @@ fn seeds(id: &InstanceId, ip: Ipv4Addr, resolver: Ipv4Addr, container: &Containe
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::Quantities;
+
+    use super::*;
 
     fn container(value: serde_json::Value) -> Container {
         serde_json::from_value(value).unwrap()
@@ -367,7 +403,10 @@ mod tests {
             (None, Some(64), 0),
         ] {
             assert_eq!(
-                oom_score_adj(Resources { requests: memory(request), limits: memory(limit) }, 512 << 20),
+                oom_score_adj(
+                    Resources { requests: memory(request), limits: memory(limit) },
+                    512 << 20
+                ),
                 score
             );
         }

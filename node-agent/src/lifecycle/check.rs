@@ -1,23 +1,26 @@
-//! Statically checks a container spec against its image for startup errors. A scheduler requests this before
-//! accepting a manifest.
+//! Statically checks a container spec against its image for startup errors. A scheduler requests
+//! this before accepting a manifest.
 //!
-//! Nothing is run or mounted. Only certain failures are rejected: a command inside a volume, for example, may
-//! or may not exist.
+//! Nothing is run or mounted. Only certain failures are rejected: a command inside a volume, for
+//! example, may or may not exist.
 
-use super::bundle::overrides;
-use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, real_mount_point, used_ids};
-use crate::machine::Machine;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context as _, Result};
 use dray_image::{ImageConfig, ImageFiles};
 use dray_model::signal::signal_number;
 use dray_model::spec::Container;
 use dray_proto::internal::{CheckContainerResponse, FieldViolation};
 use dray_runtime::{
-    IdMap, ProcessSpec, build_spec, command_candidates, is_reserved, missing_file_capabilities, user_ids,
+    IdMap, ProcessSpec, build_spec, command_candidates, is_reserved, missing_file_capabilities,
+    user_ids,
 };
 use rustix::process::{Resource, getrlimit};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+
+use super::bundle::overrides;
+use super::sandbox::{RUNTIME_MOUNTS, accounts, confine, id_map, real_mount_point, used_ids};
+use crate::machine::Machine;
 
 /// How much of a script the kernel reads to find its interpreter (execve(2)).
 const SCRIPT_HEAD_BYTES: u64 = 256;
@@ -37,7 +40,8 @@ pub(crate) fn check(
     found.warnings.extend(limits.filter(|(wanted, most)| wanted > most).map(|(wanted, most)| {
         let node = &machine.config.name;
         format!(
-            "ulimits.nofile is {wanted}, but node {node} allows only {most}: raise LimitNOFILE for its agent"
+            "ulimits.nofile is {wanted}, but node {node} allows only {most}: raise LimitNOFILE \
+             for its agent"
         )
     }));
     Ok(found)
@@ -51,8 +55,10 @@ fn check_files(
     let mut own = confine(overrides(container, image, &"any-0@1".parse()?), container, files);
     // Mounts are checked below, each with its field.
     own.mounts.clear();
-    let process =
-        build_spec(&Default::default(), &own)?.process().clone().context("OCI spec has no process")?;
+    let process = build_spec(&Default::default(), &own)?
+        .process()
+        .clone()
+        .context("OCI spec has no process")?;
     let root = RootView::new(container, files);
     let user = container.user.as_ref().unwrap_or(&image.user);
     let ids = id_map(0, Some(user), files)?;
@@ -61,24 +67,37 @@ fn check_files(
     let mut problems = vec![
         ("command".to_owned(), root.command_problem(&process).filter(|_| knows_path)),
         ("user".to_owned(), root.user_problem(user, ids)?),
-        ("workingDir".to_owned(), root.resolve(process.cwd()).and_then(|dir| file_in_the_way(files, &dir))),
+        (
+            "workingDir".to_owned(),
+            root.resolve(process.cwd()).and_then(|dir| file_in_the_way(files, &dir)),
+        ),
     ];
     let mounted: Vec<PathBuf> = mounted_directories(container).map(|(_, dir)| dir.into()).collect();
     problems.extend(
         mounted_directories(container)
             .map(|(field, dir)| (field, root.mount_problem(dir.as_ref(), &mounted))),
     );
-    let violations =
-        problems.into_iter().filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
-    let lacking = used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
-    let warning =
-        lacking.map(|id| format!("{}; files with that ID will be owned by nobody", unmapped_id_message(id)));
-    let unkept =
-        image.volumes.iter().take(MAX_CHECKED_VOLUMES).filter(|dir| root.resolve(dir.as_ref()).is_some());
-    let unkept = unkept.map(|dir| format!("the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume or a tmpfs there"));
-    let signal = image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {
-        format!("the image's StopSignal {name:?} is not a valid signal, so SIGTERM is sent unless `stopSignal` is set")
+    let violations = problems
+        .into_iter()
+        .filter_map(|(field, problem)| Some(FieldViolation { field, problem: problem? }));
+    let lacking =
+        used_ids(Some(user), files)?.into_iter().find(|id| !ids.has(*id) && *id != u32::MAX);
+    let warning = lacking.map(|id| {
+        format!("{}; files with that ID will be owned by nobody", unmapped_id_message(id))
     });
+    let unkept = image
+        .volumes
+        .iter()
+        .take(MAX_CHECKED_VOLUMES)
+        .filter(|dir| root.resolve(dir.as_ref()).is_some());
+    let unkept = unkept.map(|dir| format!("the image stores data in {dir:?} (VOLUME), which is lost on every restart: mount a volume or a tmpfs there"));
+    let signal =
+        image.stop_signal.as_ref().filter(|name| signal_number(name).is_none()).map(|name| {
+            format!(
+                "the image's StopSignal {name:?} is not a valid signal, so SIGTERM is sent unless \
+                 `stopSignal` is set"
+            )
+        });
     Ok(CheckContainerResponse {
         violations: violations.collect(),
         warnings: warning.into_iter().chain(unkept).chain(signal).collect(),
@@ -115,15 +134,19 @@ impl<'a> RootView<'a> {
         RootView { files, covered, has_own_cgroups: container.systemd }
     }
 
-    /// Resolves a path through the container image's symlinks. Returns `None` if the path leads into a mount.
+    /// Resolves a path through the container image's symlinks. Returns `None` if the path leads
+    /// into a mount.
     fn resolve(&self, path: &Path) -> Option<PathBuf> {
         Some(self.files.resolve(path, &self.covered))
             .filter(|real| !self.covered.iter().any(|dir| real.starts_with(dir)))
     }
 
     fn command_problem(&self, process: &ProcessSpec) -> Option<String> {
-        let Some(name) = process.args().iter().flatten().next().filter(|name| !name.is_empty()) else {
-            return Some("no command specified, and the image has no default: set `command`".into());
+        let Some(name) = process.args().iter().flatten().next().filter(|name| !name.is_empty())
+        else {
+            return Some(
+                "no command specified, and the image has no default: set `command`".into(),
+            );
         };
         let mut problem = format!(
             "command not found in image: {name}; {}",
@@ -132,7 +155,8 @@ impl<'a> RootView<'a> {
                 false => "specify the path of an executable in the image",
             }
         );
-        for candidate in command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
+        for candidate in
+            command_candidates(name, process.env().as_deref().unwrap_or_default(), process.cwd())
         {
             let path = self.resolve(&candidate)?;
             match self.files.metadata(&path) {
@@ -140,8 +164,10 @@ impl<'a> RootView<'a> {
                     return self.executable_problem(&path, process);
                 }
                 Some(_) => {
-                    problem =
-                        format!("command is not executable in image: {name}; it must be a file with mode +x")
+                    problem = format!(
+                        "command is not executable in image: {name}; it must be a file with mode \
+                         +x"
+                    )
                 }
                 None => {}
             }
@@ -150,32 +176,38 @@ impl<'a> RootView<'a> {
     }
 
     fn executable_problem(&self, path: &Path, process: &ProcessSpec) -> Option<String> {
-        let is_no_init = |arg: &String| ["--user", "--version", "--help", "--test"].contains(&arg.as_str());
-        let is_systemd =
-            path.ends_with("lib/systemd/systemd") && !process.args().iter().flatten().any(is_no_init);
+        let is_no_init =
+            |arg: &String| ["--user", "--version", "--help", "--test"].contains(&arg.as_str());
+        let is_systemd = path.ends_with("lib/systemd/systemd")
+            && !process.args().iter().flatten().any(is_no_init);
         if is_systemd && !self.has_own_cgroups {
             return Some(
-                "systemd needs a cgroup subtree of its own to run as PID 1: set `systemd: true`".into(),
+                "systemd needs a cgroup subtree of its own to run as PID 1: set `systemd: true`"
+                    .into(),
             );
         }
         let missing = missing_file_capabilities(&self.files.open(path)?, process).join(", ");
         if !missing.is_empty() {
             return Some(format!(
                 "{} has file capabilities that the container lacks: add {missing} to \
-                `securityContext.capabilities.add`, or remove them from the file",
+                 `securityContext.capabilities.add`, or remove them from the file",
                 path.display()
             ));
         }
         let head = self.files.head(path, SCRIPT_HEAD_BYTES).ok()?;
         let interpreter = interpreter(&head)?;
-        let is_missing = self.files.metadata(&self.resolve(&process.cwd().join(interpreter))?).is_none();
+        let is_missing =
+            self.files.metadata(&self.resolve(&process.cwd().join(interpreter))?).is_none();
         let advice = if interpreter.ends_with('\r') {
             "save the script with Unix line endings"
         } else {
             "change the `#!` line"
         };
         is_missing.then(|| {
-            format!("the interpreter {interpreter:?} of {} is not in the image: {advice}", path.display())
+            format!(
+                "the interpreter {interpreter:?} of {} is not in the image: {advice}",
+                path.display()
+            )
         })
     }
 
@@ -208,9 +240,11 @@ impl<'a> RootView<'a> {
     }
 }
 
-/// Returns an error message if `dir` or one of its ancestors is a non-directory in the container image.
+/// Returns an error message if `dir` or one of its ancestors is a non-directory in the container
+/// image.
 fn file_in_the_way(files: ImageFiles<'_>, dir: &Path) -> Option<String> {
-    let file = dir.ancestors().find(|path| files.metadata(path).is_some_and(|found| !found.is_dir()))?;
+    let file =
+        dir.ancestors().find(|path| files.metadata(path).is_some_and(|found| !found.is_dir()))?;
     Some(format!("{} is a file in the image: choose a directory", file.display()))
 }
 
@@ -222,17 +256,20 @@ fn interpreter(head: &[u8]) -> Option<&str> {
 
 fn unmapped_id_message(id: u32) -> String {
     format!(
-        "ID {id} can't be mapped into the container: up to {} IDs above 65535 are supported, and they replace the IDs from 61100 up",
+        "ID {id} can't be mapped into the container: up to {} IDs above 65535 are supported, and \
+         they replace the IDs from 61100 up",
         IdMap::HIGH_MAX
     )
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use serde_json::json;
     use std::fs::{self, Permissions};
     use std::os::unix::fs::{PermissionsExt, symlink};
+
+    use serde_json::json;
+
+    use super::*;
 
     fn image() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
@@ -254,7 +291,8 @@ mod tests {
         symlink("/lib/systemd/systemd", dir.path().join("bin/init")).unwrap();
         let net_raw = [0x0200_0001_u32, 1 << 13, 0, 0, 0].map(u32::to_le_bytes).concat();
         let flags = rustix::fs::XattrFlags::empty();
-        rustix::fs::setxattr(dir.path().join("bin/ping"), "security.capability", &net_raw, flags).unwrap();
+        rustix::fs::setxattr(dir.path().join("bin/ping"), "security.capability", &net_raw, flags)
+            .unwrap();
         dir
     }
 
@@ -262,11 +300,16 @@ mod tests {
     fn warns_about_invalid_stop_signal() {
         let dir = image();
         let container =
-            serde_json::from_value(json!({"name": "main", "image": "app:1", "command": ["sh"]})).unwrap();
+            serde_json::from_value(json!({"name": "main", "image": "app:1", "command": ["sh"]}))
+                .unwrap();
         for (name, warnings) in [("SIGRTMIN+3", 0), ("SIGFOO", 1)] {
             let image = ImageConfig { stop_signal: Some(name.into()), ..ImageConfig::default() };
-            let found = check_files(&container, &image, ImageFiles::new(&[dir.path().to_owned()])).unwrap();
-            assert_eq!(found.warnings.iter().filter(|warning| warning.contains(name)).count(), warnings);
+            let found =
+                check_files(&container, &image, ImageFiles::new(&[dir.path().to_owned()])).unwrap();
+            assert_eq!(
+                found.warnings.iter().filter(|warning| warning.contains(name)).count(),
+                warnings
+            );
         }
     }
 
@@ -289,9 +332,13 @@ mod tests {
             (json!({"command": ["init"], "systemd": true}), ""),
             (
                 json!({"command": ["ping"]}),
-                "command: /usr/bin/ping has file capabilities that the container lacks: add NET_RAW",
+                "command: /usr/bin/ping has file capabilities that the container lacks: add \
+                 NET_RAW",
             ),
-            (json!({"command": ["ping"], "securityContext": {"capabilities": {"add": ["NET_RAW"]}}}), ""),
+            (
+                json!({"command": ["ping"], "securityContext": {"capabilities": {"add": ["NET_RAW"]}}}),
+                "",
+            ),
             (
                 json!({"command": ["sh"], "tmpfs": [{"mountPath": "/trap/net"}]}),
                 "tmpfs[0].mountPath: a symlink in the image resolves to /proc/sys/net",
@@ -304,7 +351,10 @@ mod tests {
                 "user: ID 61100 can't be mapped into the container",
             ),
             (json!({"command": ["sh"], "user": "web", "volumes": volume("/etc")}), ""),
-            (json!({"command": ["sh"], "workingDir": "/bin/sh/x"}), "workingDir: /usr/bin/sh is a file"),
+            (
+                json!({"command": ["sh"], "workingDir": "/bin/sh/x"}),
+                "workingDir: /usr/bin/sh is a file",
+            ),
             (
                 json!({"command": ["sh"], "volumes": volume("/bin/ping")}),
                 "volumes[0].mountPath: /bin/ping is a file",

@@ -1,6 +1,8 @@
-//! Keeps a container's software within its CPU baseline, through the switches that it reads from the environment.
+//! Keeps a container's software within its CPU baseline, through the switches that it reads from
+//! the environment.
 //!
-//! Each switch only turns features off, so it is harmless on a CPU that lacks them. docs/migration.md lists what is covered.
+//! Each switch only turns features off, so it is harmless on a CPU that lacks them.
+//! docs/migration.md lists what is covered.
 
 use dray_model::CpuBaseline;
 
@@ -14,8 +16,9 @@ struct Switch {
 }
 
 const SWITCHES: [Switch; 4] = [
-    // "Hardware Capability Tunables" in glibc's manual. Before 2.33, the names end in `_Usable`. `memmove` is chosen by a
-    // preference. Lazy binding must use either FXSAVE or XSAVEC: XSAVE would overflow its buffer on a newer CPU.
+    // "Hardware Capability Tunables" in glibc's manual. Before 2.33, the names end in `_Usable`.
+    // `memmove` is chosen by a preference. Lazy binding must use either FXSAVE or XSAVEC: XSAVE
+    // would overflow its buffer on a newer CPU.
     Switch {
         name: "GLIBC_TUNABLES",
         separator: Some(':'),
@@ -49,7 +52,8 @@ const SWITCHES: [Switch; 4] = [
     },
 ];
 
-/// Adds the switches to an environment of `NAME=value` entries, in which the last entry of a name counts.
+/// Adds the switches to an environment of `NAME=value` entries, in which the last entry of a name
+/// counts.
 pub(super) fn add_switches(env: &mut Vec<String>, baseline: CpuBaseline) {
     for Switch { name, separator, v2, v3 } in SWITCHES {
         let value = match baseline {
@@ -78,6 +82,8 @@ mod tests {
             env
         };
         assert_eq!(with(CpuBaseline::Native), own);
-        assert!(with(CpuBaseline::V2).iter().any(|entry| entry.starts_with("GODEBUG=b=1,cpu.all=off,")));
+        assert!(
+            with(CpuBaseline::V2).iter().any(|entry| entry.starts_with("GODEBUG=b=1,cpu.all=off,"))
+        );
     }
 }

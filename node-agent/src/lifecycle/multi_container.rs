@@ -1,5 +1,5 @@
-//! Lifecycle of a multi-container task. The node actor sees it as one instance that lives as long as its main
-//! container.
+//! Lifecycle of a multi-container task. The node actor sees it as one instance that lives as long
+//! as its main container.
 //!
 //! ```text
 //! main container is created -> init containers run in order -> sidecars start -> main container starts
@@ -8,6 +8,19 @@
 //! sidecar exits -> it restarts or finishes while the task runs on; or the task is stopped, with the sidecar
 //! as the cause
 //! ```
+
+use std::sync::Arc;
+
+use anyhow::{Result, anyhow};
+use dray_agent_core::Instance;
+use dray_agent_core::health::HealthStatus;
+use dray_agent_core::multi_container::{ExitCause, ExitedContainer, SidecarNeed};
+use dray_model::DesiredState;
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::task::ContainerStatus;
+use dray_runtime::{Adopted, Container, ContainerPhase, ProcessHandle, ShimEvent, ShimState};
+use tokio::sync::{broadcast, oneshot};
 
 use super::plan::ContainerPlan;
 use super::run::{ContainerRun, recorded_state};
@@ -19,20 +32,9 @@ use crate::instance::{
 };
 use crate::machine::Machine;
 use crate::probe::{ProbeLocks, Prober, load_health, until_ready};
-use anyhow::{Result, anyhow};
-use dray_agent_core::Instance;
-use dray_agent_core::health::HealthStatus;
-use dray_agent_core::multi_container::{ExitCause, ExitedContainer, SidecarNeed};
-use dray_model::DesiredState;
-use dray_model::assignment::TaskAssignment;
-use dray_model::ids::InstanceId;
-use dray_model::task::ContainerStatus;
-use dray_runtime::{Adopted, Container, ContainerPhase, ProcessHandle, ShimEvent, ShimState};
-use std::sync::Arc;
-use tokio::sync::{broadcast, oneshot};
 
-/// Runs the init containers to completion, then starts the sidecars. If an init container fails, the error is
-/// an [`ExitCause`].
+/// Runs the init containers to completion, then starts the sidecars. If an init container fails,
+/// the error is an [`ExitCause`].
 pub(super) async fn start(
     lifecycle: &Lifecycle,
     task: &TaskAssignment,
@@ -46,7 +48,11 @@ pub(super) async fn start(
     Ok(())
 }
 
-async fn start_one(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPlan) -> Result<()> {
+async fn start_one(
+    lifecycle: &Lifecycle,
+    task: &TaskAssignment,
+    plan: ContainerPlan,
+) -> Result<()> {
     let member = plan.member.clone();
     let is_init = plan.is_init;
     let lease = lease(lifecycle, task).await?;
@@ -65,8 +71,8 @@ async fn start_one(lifecycle: &Lifecycle, task: &TaskAssignment, plan: Container
     }
 }
 
-/// Waits for an init container to exit, or for a sidecar that others depend on to become ready. `own` is the
-/// task with its template reduced to this one container.
+/// Waits for an init container to exit, or for a sidecar that others depend on to become ready.
+/// `own` is the task with its template reduced to this one container.
 async fn wait_for(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
@@ -83,8 +89,8 @@ async fn wait_for(
     // A starting task can't migrate, so the probe needs no mutual exclusion with migrations.
     let prober = Prober::new(&lifecycle.machine, &lifecycle.node, &ProbeLocks::default());
     let (exit, reason) = tokio::select! {
-        // Cancel-safe: dropping the future aborts a running probe. The container is watched again once the
-        // task runs.
+        // Cancel-safe: dropping the future aborts a running probe. The container is watched again
+        // once the task runs.
         ready = until_ready(&prober, &member, own), if !is_init => return ready,
         ended = ended => ended?,
     };
@@ -108,8 +114,8 @@ pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<(
         match lifecycle.machine.adopt(&member)? {
             Adopted::Live(container, state) => {
                 watch_sidecar(lifecycle, member, &container)?;
-                // A previous agent process died while restarting this sidecar. Killing it triggers another
-                // restart.
+                // A previous agent process died while restarting this sidecar. Killing it triggers
+                // another restart.
                 if state.phase == ContainerPhase::Created {
                     container.kill_all()?;
                 }
@@ -124,8 +130,8 @@ pub(crate) fn watch_sidecars(lifecycle: &Lifecycle, id: &InstanceId) -> Result<(
     Ok(())
 }
 
-/// Watches a sidecar or init container until it exits. The returned receiver gets all other events from its
-/// shim (parent process).
+/// Watches a sidecar or init container until it exits. The returned receiver gets all other events
+/// from its shim (parent process).
 pub(crate) fn watch_sidecar(
     lifecycle: &Lifecycle,
     member: InstanceContainer,
@@ -145,14 +151,16 @@ pub(super) async fn stop_survivors(lifecycle: &Lifecycle, id: &InstanceId) -> Re
     Ok(())
 }
 
-/// Refreshes the container statuses of a multi-container task, and which of its sidecars must be started or
-/// stopped, in the agent's observed state `instance`.
+/// Refreshes the container statuses of a multi-container task, and which of its sidecars must be
+/// started or stopped, in the agent's observed state `instance`.
 pub(crate) fn observe_containers(machine: &Machine, id: &InstanceId, instance: &mut Instance) {
     instance.update_containers(statuses(machine, id));
     let need = |(member, status): (InstanceContainer, &ContainerStatus)| {
         let need = match member.finished(machine) {
             Some(finished) => SidecarNeed::StartAt(finished.restart?.until_ms),
-            None if status.running && load_health(machine, &member)?.restarts_alone => SidecarNeed::Stop,
+            None if status.running && load_health(machine, &member)?.restarts_alone => {
+                SidecarNeed::Stop
+            }
             None => return None,
         };
         Some((member.name, need))
@@ -169,15 +177,23 @@ fn statuses(machine: &Machine, id: &InstanceId) -> Vec<ContainerStatus> {
             state.init.is_some_and(|init| matches!(ProcessHandle::open(init), Ok(Some(_))))
         };
         let running = state.as_ref().is_some_and(|state| {
-            matches!(state.phase, ContainerPhase::Running | ContainerPhase::Restoring) && is_there(state)
+            matches!(state.phase, ContainerPhase::Running | ContainerPhase::Restoring)
+                && is_there(state)
         });
-        let ready =
-            running && load_health(machine, &member).is_some_and(|known| known.status == HealthStatus::Ready);
+        let ready = running
+            && load_health(machine, &member)
+                .is_some_and(|known| known.status == HealthStatus::Ready);
         // A main container that was killed because an init container failed has never run.
-        let has_run = |state: &ShimState| state.started_at_ms.is_some() || exit_cause(machine, id).is_none();
+        let has_run =
+            |state: &ShimState| state.started_at_ms.is_some() || exit_cause(machine, id).is_none();
         let finished = member.finished(machine).map(|finished| finished.exit);
         let last_exit = finished.or_else(|| Some(model_exit(&state.filter(has_run)?.exit?)));
         ContainerStatus { name: member.name, running, ready, last_exit }
     };
-    list_containers(machine, id).into_iter().filter(|all| all.len() > 1).flatten().map(status).collect()
+    list_containers(machine, id)
+        .into_iter()
+        .filter(|all| all.len() > 1)
+        .flatten()
+        .map(status)
+        .collect()
 }

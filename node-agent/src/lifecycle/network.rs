@@ -1,13 +1,15 @@
 //! Sets up container networking, and buffers a restored container's packets until it resumes.
 
-use crate::machine::{Machine, blocking};
+use std::net::Ipv4Addr;
+use std::os::fd::OwnedFd;
+
 use anyhow::{Context as _, Result};
 use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::InstanceId;
 use dray_network::{IncomingBuffer, NetNs, OutgoingBuffer, VethSpec};
 use dray_runtime::{Container, ProcessHandle};
-use std::net::Ipv4Addr;
-use std::os::fd::OwnedFd;
+
+use crate::machine::{Machine, blocking};
 
 /// The buffered network packets of a container that is restored but not yet resumed.
 #[derive(Debug)]
@@ -20,7 +22,8 @@ pub(crate) struct PacketBuffers {
     pub(crate) frozen_us: u64,
 }
 
-/// Forwards a task's buffered packets to the node that runs it, after its migration to this node was aborted.
+/// Forwards a task's buffered packets to the node that runs it, after its migration to this node
+/// was aborted.
 pub(crate) async fn return_packets(machine: &Machine, hold: IncomingBuffer) -> Result<()> {
     machine.network()?.release_to_tunnel(hold).await?;
     Ok(())
@@ -37,8 +40,8 @@ pub(crate) fn netns_of(init: &ProcessHandle) -> Result<OwnedFd> {
     init.open_netns().context("failed to open the container's network namespace")
 }
 
-/// Attaches the network namespace of a container's `init` process to the node's bridge and assigns the task's
-/// IP. Traffic stays blocked until `unblock_ingress` is called.
+/// Attaches the network namespace of a container's `init` process to the node's bridge and assigns
+/// the task's IP. Traffic stays blocked until `unblock_ingress` is called.
 pub(crate) async fn connect(
     machine: &Machine,
     id: &InstanceId,
@@ -46,8 +49,11 @@ pub(crate) async fn connect(
     init: &ProcessHandle,
 ) -> Result<()> {
     let namespace = NetNs::from(netns_of(init)?);
-    let spec =
-        VethSpec { instance: &id.to_string(), address: ip, floating_ip: floating_ip.map(|ip| ip.address) };
+    let spec = VethSpec {
+        instance: &id.to_string(),
+        address: ip,
+        floating_ip: floating_ip.map(|ip| ip.address),
+    };
     dray_network::allow_ping(&namespace, machine.root_id(ip)?)?;
     let created = machine.network()?.ensure_veth(&spec, &namespace).await;
     created.context("failed to create the container's veth pair")

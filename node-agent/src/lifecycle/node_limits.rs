@@ -1,8 +1,17 @@
 //! Enforces the node's resource limits on containers.
 //!
-//! The kernel enforces the limits on memory, processes and each writable layer. Those layers take their
-//! space from the node's disk as they grow. So the agent polls the free space, and evicts a container that
-//! fills the disk, or whose layer has lost writes.
+//! The kernel enforces the limits on memory, processes and each writable layer. Those layers take
+//! their space from the node's disk as they grow. So the agent polls the free space, and evicts a
+//! container that fills the disk, or whose layer has lost writes.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, ensure};
+use dray_agent_core::disk::{DiskLimits, DiskUsage};
+use dray_agent_core::multi_container::ExitCause;
+use dray_runtime::{ContainerPhase, remove_tree};
+use tokio::time::sleep;
 
 use super::Lifecycle;
 use super::bundle::cpu_quota;
@@ -10,17 +19,11 @@ use super::run::KILL_TIMEOUT;
 use super::watch::lost_exit;
 use crate::instance::{InstanceContainer, live, record_exit_cause, writable_layer};
 use crate::machine::Machine;
-use anyhow::{Result, anyhow, ensure};
-use dray_agent_core::disk::{DiskLimits, DiskUsage};
-use dray_agent_core::multi_container::ExitCause;
-use dray_runtime::{ContainerPhase, remove_tree};
-use std::os::unix::fs::MetadataExt as _;
-use std::time::{Duration, Instant};
-use tokio::time::sleep;
 
 /// Interval between checks of the disk's free space.
 const FREE_SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time between measurements of container disk usage, even if the free space hasn't changed.
+/// Maximum time between measurements of container disk usage, even if the free space hasn't
+/// changed.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// After a disk usage scan, the agent sleeps for this multiple of the scan's duration.
 const MEASURE_BACKOFF_FACTOR: u32 = 4;
@@ -75,10 +78,16 @@ async fn enforce(
     let mut freed_bytes = 0;
     for (run, reason) in offenders {
         let own = run.clone();
-        match lifecycle.run_tracked(&run.0.instance, move |machine| evict(machine, &own, reason)).await {
+        match lifecycle
+            .run_tracked(&run.0.instance, move |machine| evict(machine, &own, reason))
+            .await
+        {
             Ok(()) => freed_bytes += now.written_bytes[run],
             Err(error) => {
-                tracing::warn!(instance = %run.0, "failed to evict container for excessive disk usage: {error:#}")
+                tracing::warn!(
+                    instance = %run.0,
+                    "failed to evict container for excessive disk usage: {error:#}"
+                )
             }
         }
     }
@@ -86,12 +95,14 @@ async fn enforce(
     Ok(now)
 }
 
-/// Adjusts and measures the space of the containers' writable layers, and lists those that have failed.
+/// Adjusts and measures the space of the containers' writable layers, and lists those that have
+/// failed.
 fn scan(
     machine: &Machine,
     members: impl Iterator<Item = InstanceContainer>,
 ) -> Result<(DiskUsage<RunId>, Vec<RunId>)> {
-    let mut usage = DiskUsage { free_bytes: machine.limits.reserve.free_bytes()?, written_bytes: [].into() };
+    let mut usage =
+        DiskUsage { free_bytes: machine.limits.reserve.free_bytes()?, written_bytes: [].into() };
     let mut failed = Vec::new();
 
     for member in members {
@@ -101,7 +112,9 @@ fn scan(
         if machine.limits.reserve.check().is_ok() {
             let _allocated = layer.preallocate();
         }
-        let (Some(run), Ok(image)) = (run_of(machine, &member), layer.image().metadata()) else { continue };
+        let (Some(run), Ok(image)) = (run_of(machine, &member), layer.image().metadata()) else {
+            continue;
+        };
 
         if layer.has_failed().unwrap_or(false) {
             failed.push(run.clone());
@@ -112,15 +125,17 @@ fn scan(
     Ok((usage, failed))
 }
 
-/// Sets the limits of the parent cgroup of all containers. Called periodically, because systemd resets a
-/// unit's cgroup limits on reload.
+/// Sets the limits of the parent cgroup of all containers. Called periodically, because systemd
+/// resets a unit's cgroup limits on reload.
 fn limit_parent_cgroup(machine: &Machine) {
     let cgroup = machine.cgroups.cgroup();
     let capacity = machine.about.capacity;
     let bounds = &machine.limits;
-    let limit = |memory_bytes| cgroup.set_aggregate_limits(memory_bytes, capacity.pids.min(bounds.pids));
+    let limit =
+        |memory_bytes| cgroup.set_aggregate_limits(memory_bytes, capacity.pids.min(bounds.pids));
     if let Err(error) = limit(capacity.memory_bytes.min(bounds.memory_bytes)) {
-        // While the tasks use more than `[capacity]`, at least protect the memory reserved for the system.
+        // While the tasks use more than `[capacity]`, at least protect the memory reserved for the
+        // system.
         let is_reserve_kept = limit(bounds.memory_bytes).is_ok();
         tracing::warn!(
             is_reserve_kept,
@@ -144,7 +159,8 @@ fn run_of(machine: &Machine, member: &InstanceContainer) -> Option<RunId> {
     Some((member.clone(), machine.last_state(member).ok()??.created_at_ms))
 }
 
-/// Kills a container and deletes its writable layer, which would otherwise remain if the task never restarts.
+/// Kills a container and deletes its writable layer, which would otherwise remain if the task never
+/// restarts.
 fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
     let member = &run.0;
     if run_of(machine, member).as_ref() != Some(run) {
@@ -156,8 +172,11 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
             state.phase == ContainerPhase::Running && !state.paused,
             "container is frozen or being restored"
         );
-        let cause =
-            ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason.clone()) };
+        let cause = ExitCause {
+            container: member.name.clone(),
+            exit: lost_exit(),
+            reason: Some(reason.clone()),
+        };
         if let Err(error) = record_exit_cause(machine, &member.instance, &cause) {
             tracing::warn!(instance = %member, "failed to record the eviction reason: {error:#}");
         }
@@ -166,7 +185,8 @@ fn evict(machine: &Machine, run: &RunId, reason: String) -> Result<()> {
         init.map(|init| init.wait(KILL_TIMEOUT)).transpose()?;
     }
     tracing::warn!(instance = %member, "removing the evicted container's files: {reason}");
-    // A restored container's shim keeps the root filesystem mounted, which would pin the files on disk.
+    // A restored container's shim keeps the root filesystem mounted, which would pin the files on
+    // disk.
     let shim = container.shim()?;
     container.release()?;
     shim.map(|shim| shim.wait(KILL_TIMEOUT)).transpose()?;

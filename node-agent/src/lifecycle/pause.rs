@@ -1,20 +1,22 @@
 //! Freezes and thaws a task's containers when a user pauses or unpauses the task.
 //!
-//! The shim keeps a paused container frozen regardless of its lease or of this agent, as it does during a
-//! migration. A marker file in the shim's run directory lets a restarted agent distinguish the two cases. The
-//! marker is created before the freeze and removed after the thaw. The main container is frozen first and
-//! thawed last.
+//! The shim keeps a paused container frozen regardless of its lease or of this agent, as it does
+//! during a migration. A marker file in the shim's run directory lets a restarted agent distinguish
+//! the two cases. The marker is created before the freeze and removed after the thaw. The main
+//! container is frozen first and thawed last.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use dray_agent_core::InstanceEvent;
+use dray_model::ids::InstanceId;
 
 use crate::files::PathContext as _;
 use crate::instance::{UnlimitedIo, active_containers, live};
 use crate::machine::Machine;
 use crate::probe;
 use crate::send::resume;
-use anyhow::{Context as _, Result};
-use dray_agent_core::InstanceEvent;
-use dray_model::ids::InstanceId;
-use std::path::PathBuf;
-use std::time::Duration;
 
 /// Delay before retrying a failed pause or unpause of a task.
 const PAUSE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -29,19 +31,22 @@ pub(crate) async fn unpause(machine: &Machine, id: &InstanceId) -> InstanceEvent
     change(machine, id, ensure_unpaused).await
 }
 
-/// Recovers a task's pause state after an agent restart, and returns whether a user has paused it. `is_held`
-/// is whether the container's shim (parent process) keeps it frozen.
+/// Recovers a task's pause state after an agent restart, and returns whether a user has paused it.
+/// `is_held` is whether the container's shim (parent process) keeps it frozen.
 pub(crate) fn recover_pause(machine: &Machine, id: &InstanceId, is_held: bool) -> bool {
     if !is_held {
-        // A stale marker exists only if the previous agent exited between updating the marker and the
-        // freezer.
+        // A stale marker exists only if the previous agent exited between updating the marker and
+        // the freezer.
         let _ = std::fs::remove_file(marker_path(machine, id));
     }
     // The previous agent may have frozen only some of the task's containers.
     if marker_path(machine, id).exists()
         && let Err(error) = freeze_all(machine, id)
     {
-        tracing::warn!(instance = %id, "failed to pause the task's remaining containers: {error:#}");
+        tracing::warn!(
+            instance = %id,
+            "failed to pause the task's remaining containers: {error:#}"
+        );
     }
     marker_path(machine, id).exists()
 }

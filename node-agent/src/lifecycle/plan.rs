@@ -1,11 +1,5 @@
 //! Plans a task's containers: gathers everything that is needed to create each of them.
 
-use super::Lifecycle;
-use super::bundle::bundle;
-use super::sandbox::used_ids;
-use crate::instance::{InstanceContainer, VolumeContents, write_container_list};
-use crate::machine::Machine;
-use crate::storage::images;
 use anyhow::{Context as _, Result};
 use dray_image::ImageFiles;
 use dray_migration::SharedNamespaces;
@@ -14,6 +8,13 @@ use dray_model::ids::InstanceId;
 use dray_model::sandbox::IoLimits;
 use dray_model::spec::Template;
 use dray_runtime::{Bundle, Container, ContainerRole};
+
+use super::Lifecycle;
+use super::bundle::bundle;
+use super::sandbox::used_ids;
+use crate::instance::{InstanceContainer, VolumeContents, write_container_list};
+use crate::machine::Machine;
+use crate::storage::images;
 
 /// Everything needed to create one container.
 pub(super) struct ContainerPlan {
@@ -33,8 +34,8 @@ impl ContainerPlan {
     }
 }
 
-/// Fetches the images of a task's containers and builds their runtime bundles (OCI spec, layers, mounts),
-/// main container first.
+/// Fetches the images of a task's containers and builds their runtime bundles (OCI spec, layers,
+/// mounts), main container first.
 pub(super) async fn plans(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -45,11 +46,17 @@ pub(super) async fn plans(
     for (member, own) in InstanceContainer::all_of(id, task) {
         let container = own.template.container();
         let made = async {
-            let layers = images::layers(&lifecycle.images, own.image.as_ref(), &container.image).await?;
+            let layers =
+                images::layers(&lifecycle.images, own.image.as_ref(), &container.image).await?;
             bundle(lifecycle, &member, &own, layers, contents).await
         };
         let bundle = made.await.map_err(|error| member.error_context(error))?;
-        plans.push(ContainerPlan { member, is_init: container.is_init, bundle, io: container.io_limits });
+        plans.push(ContainerPlan {
+            member,
+            is_init: container.is_init,
+            bundle,
+            io: container.io_limits,
+        });
     }
     if plans.len() == 1 {
         return Ok(plans);

@@ -1,4 +1,14 @@
-//! Removes task instances from this node: their processes, mounts, cgroups, network and directories.
+//! Removes task instances from this node: their processes, mounts, cgroups, network and
+//! directories.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use dray_agent_core::InstanceEvent;
+use dray_model::ids::InstanceId;
+use dray_runtime::remove_tree;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::Lifecycle;
 use super::multi_container::stop_survivors;
@@ -9,13 +19,6 @@ use crate::instance::{
 };
 use crate::machine::Machine;
 use crate::send;
-use anyhow::{Context as _, Result};
-use dray_agent_core::InstanceEvent;
-use dray_model::ids::InstanceId;
-use dray_runtime::remove_tree;
-use rustix::fs::{CWD, RenameFlags, renameat_with};
-use std::path::Path;
-use std::time::Duration;
 
 /// Whether to keep a task instance's logs and volumes when its containers are removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,9 +49,13 @@ pub(crate) async fn remove(lifecycle: &Lifecycle, id: &InstanceId) -> InstanceEv
     }
 }
 
-/// Removes a task instance's containers and network, if they exist. `retention` selects whether logs and
-/// volumes are kept.
-pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Retention) -> Result<()> {
+/// Removes a task instance's containers and network, if they exist. `retention` selects whether
+/// logs and volumes are kept.
+pub(crate) async fn clear(
+    lifecycle: &Lifecycle,
+    id: &InstanceId,
+    retention: Retention,
+) -> Result<()> {
     // If CRIU has seized the container's processes for a migration, it must release them first.
     send::kill(&lifecycle.source, id).await?;
     lifecycle.workers.wait(id).await;
@@ -67,9 +74,16 @@ pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Ret
         }
         Ok(())
     };
-    lifecycle.machine.blocking_for(id, delete_all).await.context("failed to delete the container")?;
+    lifecycle
+        .machine
+        .blocking_for(id, delete_all)
+        .await
+        .context("failed to delete the container")?;
     if let Ok(network) = lifecycle.machine.network() {
-        network.delete_veth(&id.to_string()).await.context("failed to delete the container's veth pair")?;
+        network
+            .delete_veth(&id.to_string())
+            .await
+            .context("failed to delete the container's veth pair")?;
         if let Some(packets) = lifecycle.packets.take(id) {
             return_packets(&lifecycle.machine, packets.incoming)
                 .await
@@ -80,7 +94,11 @@ pub(crate) async fn clear(lifecycle: &Lifecycle, id: &InstanceId, retention: Ret
 }
 
 /// Removes one container.
-pub(super) fn delete(machine: &Machine, member: &InstanceContainer, retention: Retention) -> Result<()> {
+pub(super) fn delete(
+    machine: &Machine,
+    member: &InstanceContainer,
+    retention: Retention,
+) -> Result<()> {
     let previous = previous_log_dir(machine, member);
     let current = log_dir(machine, member);
     match retention {
@@ -92,13 +110,15 @@ pub(super) fn delete(machine: &Machine, member: &InstanceContainer, retention: R
     Ok(remove_tree(&dump_dir(machine, member))?)
 }
 
-/// Makes a container's current log directory the log of its previous run. The two directories are swapped
-/// atomically, so a previous log always exists. The older log is then removed with the container.
+/// Makes a container's current log directory the log of its previous run. The two directories are
+/// swapped atomically, so a previous log always exists. The older log is then removed with the
+/// container.
 fn rotate_log(current: &Path, previous: &Path) -> Result<()> {
     if !previous.exists() {
         return Ok(std::fs::rename(current, previous)?);
     }
-    // Rename first, so that a client following the log doesn't find the older log at the current path.
+    // Rename first, so that a client following the log doesn't find the older log at the current
+    // path.
     let aside = current.with_added_extension("ended");
     std::fs::rename(current, &aside)?;
     Ok(renameat_with(CWD, &aside, CWD, previous, RenameFlags::EXCHANGE)?)

@@ -1,29 +1,33 @@
 //! In-place resize: changes the resource limits and volume sizes of running containers.
 
+use std::time::Duration;
+
+use anyhow::Result;
+use dray_agent_core::{InstanceEvent, has_same_resources};
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+
 use super::Lifecycle;
 use super::bundle::limits;
 use crate::instance::{InstanceContainer, grow_in_use};
 use crate::machine::Machine;
 use crate::send::is_throttled;
 use crate::storage::volumes::is_in_transfer;
-use anyhow::Result;
-use dray_agent_core::{InstanceEvent, has_same_resources};
-use dray_model::assignment::TaskAssignment;
-use dray_model::ids::InstanceId;
-use std::time::Duration;
 
-/// Delay before retrying a resize, when the container exceeds its new limit, is being migrated or doesn't
-/// exist yet.
+/// Delay before retrying a resize, when the container exceeds its new limit, is being migrated or
+/// doesn't exist yet.
 const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Applies the assigned resource limits and volume sizes to a running task, retrying until it succeeds.
+/// Applies the assigned resource limits and volume sizes to a running task, retrying until it
+/// succeeds.
 pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
     let mut last_message = String::new();
     while let Ok(task) = lifecycle.node.task(&id) {
         let wanted = task.clone();
         let is_settled = !is_in_transfer(&lifecycle.node.assignment(), &id.task);
-        let attempt =
-            lifecycle.machine.blocking_for(&id, move |machine, id| try_resize(machine, id, &wanted));
+        let attempt = lifecycle
+            .machine
+            .blocking_for(&id, move |machine, id| try_resize(machine, id, &wanted));
         let adjusted = if is_settled { attempt.await } else { Ok(None) };
         let message = match &adjusted {
             Ok(message) => message.clone().unwrap_or_default(),
@@ -31,11 +35,16 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
         };
         if message != last_message {
             tracing::info!(instance = %id, "{message}");
-            lifecycle.node.send_event(&id, InstanceEvent::Resized { message: message.clone() }).await;
+            lifecycle
+                .node
+                .send_event(&id, InstanceEvent::Resized { message: message.clone() })
+                .await;
             last_message = message;
         }
         let is_done = matches!(adjusted, Ok(Some(_)));
-        if is_done && lifecycle.node.task(&id).ok().is_none_or(|now| has_same_resources(&now, &task)) {
+        if is_done
+            && lifecycle.node.task(&id).ok().is_none_or(|now| has_same_resources(&now, &task))
+        {
             return;
         }
         if !is_done {
@@ -44,18 +53,19 @@ pub(crate) async fn resize(lifecycle: Lifecycle, id: InstanceId) {
     }
 }
 
-/// Makes one attempt to apply a task's new resource limits and volume sizes. Returns a status message for the
-/// user (possibly empty), or `None` if it must be retried later.
+/// Makes one attempt to apply a task's new resource limits and volume sizes. Returns a status
+/// message for the user (possibly empty), or `None` if it must be retried later.
 fn try_resize(machine: &Machine, id: &InstanceId, task: &TaskAssignment) -> Result<Option<String>> {
     let cgroup = machine.cgroup(id);
-    // A container being created may still get the old limits, and a throttled pre-copy restores the old CPU
-    // quota when it ends.
+    // A container being created may still get the old limits, and a throttled pre-copy restores the
+    // old CPU quota when it ends.
     if !cgroup.exists() || is_throttled(machine, id) {
         return Ok(None);
     }
     let waits = grow_in_use(machine, &task.volumes)?;
     let containers = InstanceContainer::containers(id, task);
-    for (member, spec) in containers.iter().filter(|(member, _)| member.finished(machine).is_none()) {
+    for (member, spec) in containers.iter().filter(|(member, _)| member.finished(machine).is_none())
+    {
         let cgroup = machine.cgroup(member);
         if !cgroup.exists() {
             return Ok(None);

@@ -1,17 +1,11 @@
 //! Restarts one container of a task while the others keep running.
 //!
-//! The task's user and network namespaces live as long as any of its containers. A restarted sidecar joins those of the main
-//! container, and a restarted main container those of a sidecar. Network, volumes and init containers are left alone.
+//! The task's user and network namespaces live as long as any of its containers. A restarted
+//! sidecar joins those of the main container, and a restarted main container those of a sidecar.
+//! Network, volumes and init containers are left alone.
 
-use super::multi_container::watch_sidecar;
-use super::plan::{ContainerPlan, plans};
-use super::remove::{Retention, delete};
-use super::run::ContainerRun;
-use super::watch::lost_exit;
-use super::{Lifecycle, lease, watch_after};
-use crate::instance::{InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id};
-use crate::machine::{Machine, blocking};
-use crate::probe;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::multi_container::{ExitCause, SidecarExit};
@@ -19,14 +13,25 @@ use dray_migration::SharedNamespaces;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_runtime::{Container, ContainerPhase, ContainerRole};
-use std::time::Duration;
 use tokio::sync::oneshot;
+
+use super::multi_container::watch_sidecar;
+use super::plan::{ContainerPlan, plans};
+use super::remove::{Retention, delete};
+use super::run::ContainerRun;
+use super::watch::lost_exit;
+use super::{Lifecycle, lease, watch_after};
+use crate::instance::{
+    InstanceContainer, VolumeContents, active_containers, exit_cause, live, runtime_id,
+};
+use crate::machine::{Machine, blocking};
+use crate::probe;
 
 /// Delay before retrying a failed sidecar stop or restart.
 const SIDECAR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Finds a running sidecar whose namespaces the restarted main container can join. `None` means that the
-/// whole task must restart.
+/// Finds a running sidecar whose namespaces the restarted main container can join. `None` means
+/// that the whole task must restart.
 pub(super) async fn surviving_sidecar(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -47,8 +52,8 @@ pub(super) async fn surviving_sidecar(
     lifecycle.machine.blocking_for(id, find).await
 }
 
-/// Replaces a task's main container while its sidecars keep running. The new container's exit is not reported
-/// until `start_reported` fires.
+/// Replaces a task's main container while its sidecars keep running. The new container's exit is
+/// not reported until `start_reported` fires.
 pub(super) async fn restart_main(
     lifecycle: &Lifecycle,
     sidecar: &InstanceContainer,
@@ -66,8 +71,8 @@ pub(super) async fn restart_main(
     Ok(())
 }
 
-/// Stops a sidecar that has failed its health probe. The thread that watches for its exit schedules the
-/// restart.
+/// Stops a sidecar that has failed its health probe. The thread that watches for its exit schedules
+/// the restart.
 pub(crate) async fn stop_sidecar(lifecycle: &Lifecycle, id: &InstanceId, name: &str) {
     let stop = async {
         let (member, own) = InstanceContainer::named(id, &lifecycle.node.task(id)?, name)?;
@@ -82,7 +87,8 @@ pub(crate) async fn stop_sidecar(lifecycle: &Lifecycle, id: &InstanceId, name: &
     }
 }
 
-/// Replaces a sidecar that has exited. A failure counts as another exit, so it is retried after a longer backoff.
+/// Replaces a sidecar that has exited. A failure counts as another exit, so it is retried after a
+/// longer backoff.
 pub(crate) async fn restart_sidecar(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -90,13 +96,16 @@ pub(crate) async fn restart_sidecar(
     name: &str,
 ) {
     let Ok((member, own)) = InstanceContainer::named(id, task, name) else { return };
-    let Some(backoff) = member.finished(&lifecycle.machine).and_then(|finished| finished.restart) else {
+    let Some(backoff) = member.finished(&lifecycle.machine).and_then(|finished| finished.restart)
+    else {
         return;
     };
     let restart = async {
         let plans = plans(lifecycle, id, task, VolumeContents::InUse).await?;
-        let plan =
-            plans.into_iter().find(|plan| plan.member == member).context("the task has no such sidecar")?;
+        let plan = plans
+            .into_iter()
+            .find(|plan| plan.member == member)
+            .context("the task has no such sidecar")?;
         let container = replace(lifecycle, task, plan).await?;
         probe::init_container_health(&lifecycle.machine, &member, &own).await;
         let member = member.clone();
@@ -110,14 +119,19 @@ pub(crate) async fn restart_sidecar(
     };
     if let Err(error) = restart.await {
         tracing::warn!(instance = %member, "failed to restart the sidecar: {error:#}");
-        fail(lifecycle, member, backoff.consecutive_exits, format!("failed to restart: {error:#}")).await;
+        fail(lifecycle, member, backoff.consecutive_exits, format!("failed to restart: {error:#}"))
+            .await;
     }
     let health = probe::task_health(&lifecycle.machine, id);
     lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
 }
 
 /// Replaces a container with a newly created one, keeping the old log as the previous log.
-async fn replace(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPlan) -> Result<Container> {
+async fn replace(
+    lifecycle: &Lifecycle,
+    task: &TaskAssignment,
+    plan: ContainerPlan,
+) -> Result<Container> {
     let id = plan.member.instance.clone();
     let lease = lease(lifecycle, task).await?;
     let replace = move |machine: &Machine| {
@@ -129,12 +143,18 @@ async fn replace(lifecycle: &Lifecycle, task: &TaskAssignment, plan: ContainerPl
     lifecycle.run_tracked(&id, replace).await
 }
 
-async fn fail(lifecycle: &Lifecycle, member: InstanceContainer, earlier_exits: u32, reason: String) {
+async fn fail(
+    lifecycle: &Lifecycle,
+    member: InstanceContainer,
+    earlier_exits: u32,
+    reason: String,
+) {
     let id = member.instance.clone();
     let watcher = lifecycle.clone();
     let fail = move |machine: &Machine| {
         let _never_created = machine.cgroup(&member).kill_all();
-        let cause = ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
+        let cause =
+            ExitCause { container: member.name.clone(), exit: lost_exit(), reason: Some(reason) };
         let exited = SidecarExit { cause, failed_probe: false, ran: Duration::ZERO, earlier_exits };
         ContainerRun::current(&watcher, &member).map(|run| run.sidecar_exited(exited))
     };

@@ -1,12 +1,7 @@
 //! One run of a container, and what its exit means for the other containers of its task.
 
-use super::Lifecycle;
-use super::stop::choose_signal;
-use crate::instance::{
-    ContainerName, InstanceContainer, active_containers, exit_cause, list_containers, live, record_exit_cause,
-};
-use crate::machine::{Machine, private_dir};
-use crate::probe::{load_health, task_health};
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::multi_container::{
@@ -16,8 +11,16 @@ use dray_model::DesiredState;
 use dray_model::ids::InstanceId;
 use dray_model::task::Exit;
 use dray_runtime::{ContainerPhase, ProcessHandle, ProcessId, ShimState};
-use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
+
+use super::Lifecycle;
+use super::stop::choose_signal;
+use crate::instance::{
+    ContainerName, InstanceContainer, active_containers, exit_cause, list_containers, live,
+    record_exit_cause,
+};
+use crate::machine::{Machine, private_dir};
+use crate::probe::{load_health, task_health};
 
 /// Timeout for a killed container to exit.
 pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,20 +28,23 @@ pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A container's exit status, and the reason if the shim knows one.
 pub(crate) type ExitInfo = (Exit, Option<String>);
 
-/// One run of a container, as seen by its watcher thread. A restarted container reuses the name, so a late
-/// watcher must check that its run is still current.
+/// One run of a container, as seen by its watcher thread. A restarted container reuses the name, so
+/// a late watcher must check that its run is still current.
 pub(super) struct ContainerRun {
     pub(super) lifecycle: Lifecycle,
     member: InstanceContainer,
     id: InstanceId,
     pub(super) is_multi_container: bool,
-    /// The container's shim (parent process), which distinguishes this run of the container from later
-    /// restarts. `None` in a single-container task, or if the container has no state file.
+    /// The container's shim (parent process), which distinguishes this run of the container from
+    /// later restarts. `None` in a single-container task, or if the container has no state file.
     shim: Option<ProcessId>,
 }
 
 impl ContainerRun {
-    pub(super) fn current(lifecycle: &Lifecycle, member: &InstanceContainer) -> Result<ContainerRun> {
+    pub(super) fn current(
+        lifecycle: &Lifecycle,
+        member: &InstanceContainer,
+    ) -> Result<ContainerRun> {
         let is_multi_container = list_containers(&lifecycle.machine, &member.instance)?.len() > 1;
         let own = if is_multi_container { lifecycle.machine.last_state(member)? } else { None };
         let id = member.instance.clone();
@@ -48,15 +54,19 @@ impl ContainerRun {
         Ok(ContainerRun { lifecycle, member, id, is_multi_container, shim })
     }
 
-    /// Stops the sidecars of a main container that has exited, unless they are to keep running while it
-    /// restarts.
+    /// Stops the sidecars of a main container that has exited, unless they are to keep running
+    /// while it restarts.
     pub(super) fn main_exited(&self, exit: &Exit) {
         let machine = &self.lifecycle.machine;
         let survive = self.is_multi_container
             && exit_cause(machine, &self.id).is_none()
             && self.lifecycle.node.task(&self.id).is_ok_and(|task| {
                 task.desired == DesiredState::Run
-                    && sidecars_survive(&task.template, exit, task_health(machine, &self.id).is_unhealthy())
+                    && sidecars_survive(
+                        &task.template,
+                        exit,
+                        task_health(machine, &self.id).is_unhealthy(),
+                    )
             });
         if survive {
             self.lifecycle.survivors.put(&self.id, ());
@@ -66,8 +76,8 @@ impl ContainerRun {
         }
     }
 
-    /// Reports to the node actor that post-copy is complete, unless another container of the task is still
-    /// missing pages.
+    /// Reports to the node actor that post-copy is complete, unless another container of the task
+    /// is still missing pages.
     pub(super) fn report_filled(&self) {
         let machine = &self.lifecycle.machine;
         let is_filled = |member: &InstanceContainer| {
@@ -81,14 +91,17 @@ impl ContainerRun {
         }
     }
 
-    /// Stops the sidecars and init containers after the main container has exited, and waits for them to
-    /// exit.
+    /// Stops the sidecars and init containers after the main container has exited, and waits for
+    /// them to exit.
     pub(super) fn stop_sidecars(&self) {
         if self.is_current()
-            && let Err(error) =
-                active_containers(&self.lifecycle.machine, &self.id).and_then(|all| self.stop(&all[1..]))
+            && let Err(error) = active_containers(&self.lifecycle.machine, &self.id)
+                .and_then(|all| self.stop(&all[1..]))
         {
-            tracing::warn!(instance = %self.id, "failed to stop the task's secondary containers: {error:#}");
+            tracing::warn!(
+                instance = %self.id,
+                "failed to stop the task's secondary containers: {error:#}"
+            );
             kill_sidecars(&self.lifecycle.machine, &self.id);
         }
     }
@@ -98,13 +111,20 @@ impl ContainerRun {
         if !self.is_current() {
             return;
         }
-        let started_at_ms = recorded_state(machine, &self.member).and_then(|state| state.started_at_ms);
-        let failed_probe = load_health(machine, &self.member).filter(|record| record.restarts_alone);
-        let why = failed_probe.as_ref().and_then(|record| record.status.unready_reason()).map(str::to_owned);
+        let started_at_ms =
+            recorded_state(machine, &self.member).and_then(|state| state.started_at_ms);
+        let failed_probe =
+            load_health(machine, &self.member).filter(|record| record.restarts_alone);
+        let why = failed_probe
+            .as_ref()
+            .and_then(|record| record.status.unready_reason())
+            .map(str::to_owned);
         self.sidecar_exited(SidecarExit {
             cause: ExitCause { container: self.member.name.clone(), exit, reason: why.or(reason) },
             failed_probe: failed_probe.is_some(),
-            ran: Duration::from_millis(started_at_ms.map_or(0, |at_ms| exit.at_ms.saturating_sub(at_ms))),
+            ran: Duration::from_millis(
+                started_at_ms.map_or(0, |at_ms| exit.at_ms.saturating_sub(at_ms)),
+            ),
             earlier_exits: self.member.earlier_exits(machine),
         });
     }
@@ -114,14 +134,18 @@ impl ContainerRun {
         let Lifecycle { machine, node, .. } = &self.lifecycle;
         let task = node.task(&self.id).ok().filter(|_| exit_cause(machine, &self.id).is_none());
         let handled = match task.and_then(|task| after_exit(&task.template, &exited)) {
-            // Without the exit record the sidecar would never restart, so restart the whole task instead.
+            // Without the exit record the sidecar would never restart, so restart the whole task
+            // instead.
             Some(finished) => self
                 .continue_without_sidecar(&finished)
                 .or_else(|error| self.stop_task(exited.cause).and(Err(error))),
             None => self.stop_task(exited.cause),
         };
         if let Err(error) = handled {
-            tracing::warn!(instance = %self.member, "failed to handle the sidecar's exit: {error:#}");
+            tracing::warn!(
+                instance = %self.member,
+                "failed to handle the sidecar's exit: {error:#}"
+            );
         }
     }
 
@@ -139,19 +163,20 @@ impl ContainerRun {
 
     fn stop_task(&self, cause: ExitCause) -> Result<()> {
         let machine = &self.lifecycle.machine;
-        let Some(main) = recorded_state(machine, &self.id).filter(|main| main.exit.is_none()) else {
+        let Some(main) = recorded_state(machine, &self.id).filter(|main| main.exit.is_none())
+        else {
             return Ok(());
         };
-        // With a shared PID namespace, an exiting init kills the sidecars before its own exit is visible. Its
-        // namespaces are gone by then.
+        // With a shared PID namespace, an exiting init kills the sidecars before its own exit is
+        // visible. Its namespaces are gone by then.
         let init = main.init.and_then(|init| ProcessHandle::open(init).ok()?);
         let main_lives = init.is_some_and(|init| init.open_netns().is_ok());
         let noted = if main_lives { record_exit_cause(machine, &self.id, &cause) } else { Ok(()) };
         self.stop(&[InstanceContainer::main(&self.id)]).and(noted)
     }
 
-    /// Sends containers their stop signal and kills them after the grace period. A task no longer assigned to
-    /// this node gets no grace period.
+    /// Sends containers their stop signal and kills them after the grace period. A task no longer
+    /// assigned to this node gets no grace period.
     pub(super) fn stop(&self, members: &[InstanceContainer]) -> Result<()> {
         let machine = &self.lifecycle.machine;
         let task = self.lifecycle.node.task(&self.id).ok();
@@ -159,13 +184,19 @@ impl ContainerRun {
             + task.as_ref().map_or(Duration::ZERO, |task| task.template.termination_grace_period);
         let mut signaled = Vec::new();
         for member in members {
-            let Some((container, state)) = live(machine, member).ok().filter(|_| self.is_current()) else {
+            let Some((container, state)) = live(machine, member).ok().filter(|_| self.is_current())
+            else {
                 continue;
             };
             let Some(init) = state.init.map_or(Ok(None), ProcessHandle::open)? else { continue };
-            let named = task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
+            let named =
+                task.as_ref().map(|task| InstanceContainer::named(&self.id, task, &member.name));
             if let Some(Ok((_, own))) = named {
-                let signal = choose_signal(machine, own.template.effective_stop_signal(), own.image.as_ref());
+                let signal = choose_signal(
+                    machine,
+                    own.template.effective_stop_signal(),
+                    own.image.as_ref(),
+                );
                 // Signaling fails if the container has just exited. Otherwise it is killed below.
                 let _ended = container.signal(signal);
             }
@@ -182,11 +213,12 @@ impl ContainerRun {
         Ok(())
     }
 
-    /// Whether the task has several containers and this container has not been restarted or replaced since
-    /// its watcher started.
+    /// Whether the task has several containers and this container has not been restarted or
+    /// replaced since its watcher started.
     fn is_current(&self) -> bool {
         self.is_multi_container
-            && recorded_state(&self.lifecycle.machine, &self.member).map(|state| state.shim) == self.shim
+            && recorded_state(&self.lifecycle.machine, &self.member).map(|state| state.shim)
+                == self.shim
     }
 
     fn send_event(&self, event: InstanceEvent) {
@@ -197,7 +229,9 @@ impl ContainerRun {
 /// Kills the sidecars and init containers of a task whose main container is not running.
 pub(crate) fn kill_sidecars(machine: &Machine, id: &InstanceId) {
     let kill = |member: &InstanceContainer| Ok(machine.cgroup(member).kill_all()?);
-    if let Err(error) = active_containers(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill)) {
+    if let Err(error) =
+        active_containers(machine, id).and_then(|all| all.iter().skip(1).try_for_each(kill))
+    {
         tracing::warn!(instance = %id, "failed to kill the task's secondary containers: {error:#}");
     }
 }

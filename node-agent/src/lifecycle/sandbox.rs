@@ -2,29 +2,35 @@
 //!
 //! The sandbox depends only on the manifest and the image, so it is identical on every node.
 
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context as _, Result};
 use dray_image::ImageFiles;
 use dray_model::spec::Container;
 use dray_runtime::{IdMap, SeedFile, SpecOverrides, open_files, scratch_tmpfs, shared_memory};
-use std::path::{Path, PathBuf};
 
 /// Paths at which the runtime mounts over the image's files in every container.
 pub(super) const RUNTIME_MOUNTS: [&str; 3] = ["/proc", "/sys", "/dev"];
 /// Maximum number of bytes read from an image's `/etc/passwd` or `/etc/group`.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
 
-/// Applies a container's limits, `tmpfs` mounts and security context, and resolves symlinks in all mount
-/// destinations.
-pub(super) fn confine(mut own: SpecOverrides, container: &Container, files: ImageFiles<'_>) -> SpecOverrides {
+/// Applies a container's limits, `tmpfs` mounts and security context, and resolves symlinks in all
+/// mount destinations.
+pub(super) fn confine(
+    mut own: SpecOverrides,
+    container: &Container,
+    files: ImageFiles<'_>,
+) -> SpecOverrides {
     let Container { ulimits, shm_size, tmpfs, security_context, .. } = container;
     own.mounts.extend(shm_size.map(|size| shared_memory(size.0)));
-    own.mounts
-        .extend(tmpfs.iter().map(|one| scratch_tmpfs(one.mount_path.as_ref(), one.size.map(|size| size.0))));
+    own.mounts.extend(
+        tmpfs.iter().map(|one| scratch_tmpfs(one.mount_path.as_ref(), one.size.map(|size| size.0))),
+    );
     if container.systemd {
         own.add_systemd();
     }
-    // A migration identifies a mount by the path that the kernel reports. In most images, `/var/run/app`
-    // resolves to `/run/app`.
+    // A migration identifies a mount by the path that the kernel reports. In most images,
+    // `/var/run/app` resolves to `/run/app`.
     let wanted: Vec<_> = own.mounts.iter().map(|mount| mount.destination().clone()).collect();
     for mount in &mut own.mounts {
         mount.set_destination(real_mount_point(files, mount.destination(), &wanted));
@@ -40,18 +46,24 @@ pub(super) fn confine(mut own: SpecOverrides, container: &Container, files: Imag
     }
 }
 
-/// Resolves a mount destination through the container image's symlinks, except those hidden by other mounts.
+/// Resolves a mount destination through the container image's symlinks, except those hidden by
+/// other mounts.
 pub(super) fn real_mount_point(files: ImageFiles<'_>, path: &Path, all: &[PathBuf]) -> PathBuf {
     let above = all.iter().filter(|other| path.starts_with(other) && path != *other);
-    let covered: Vec<_> =
-        above.map(|other| files.resolve(other, &[])).chain(RUNTIME_MOUNTS.map(PathBuf::from)).collect();
+    let covered: Vec<_> = above
+        .map(|other| files.resolve(other, &[]))
+        .chain(RUNTIME_MOUNTS.map(PathBuf::from))
+        .collect();
     files.resolve(path, &covered)
 }
 
-/// Resolves the paths of the files generated for a container (such as `/etc/hosts`) through its image's
-/// symlinks. In full-system images, `/etc/resolv.conf` is a dangling symlink.
+/// Resolves the paths of the files generated for a container (such as `/etc/hosts`) through its
+/// image's symlinks. In full-system images, `/etc/resolv.conf` is a dangling symlink.
 pub(super) fn resolve_seed_paths(seeds: Vec<SeedFile>, files: ImageFiles<'_>) -> Vec<SeedFile> {
-    seeds.into_iter().map(|seed| SeedFile { path: files.resolve(&seed.path, &[]), ..seed }).collect()
+    seeds
+        .into_iter()
+        .map(|seed| SeedFile { path: files.resolve(&seed.path, &[]), ..seed })
+        .collect()
 }
 
 /// The container's user and group ID mapping, starting at host ID `base`.
@@ -59,13 +71,17 @@ pub(super) fn id_map(base: u32, user: Option<&str>, files: ImageFiles<'_>) -> Re
     Ok(IdMap::at(base).with_high(used_ids(user, files)?))
 }
 
-/// The user and group IDs that a container is known to need, most important first. Low IDs may be omitted.
+/// The user and group IDs that a container is known to need, most important first. Low IDs may be
+/// omitted.
 pub(super) fn used_ids(user: Option<&str>, files: ImageFiles<'_>) -> Result<Vec<u32>> {
     let lists = accounts(files)?;
     // In both passwd and group, the IDs follow the name and password fields.
-    let listed = lists.iter().flat_map(|list| list.lines()).flat_map(|line| line.split(':').skip(2).take(2));
+    let listed =
+        lists.iter().flat_map(|list| list.lines()).flat_map(|line| line.split(':').skip(2).take(2));
     let named = user.unwrap_or_default().split(':').chain(listed).filter_map(|id| id.parse().ok());
-    Ok(named.chain(files.high_owners().context("failed to scan the owners of the image's files")?).collect())
+    Ok(named
+        .chain(files.high_owners().context("failed to scan the owners of the image's files")?)
+        .collect())
 }
 
 /// The contents of the container image's `/etc/passwd` and `/etc/group`.

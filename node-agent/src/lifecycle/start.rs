@@ -1,7 +1,15 @@
-//! Creates containers, either to start them from their container image or to restore checkpointed processes
-//! into them.
+//! Creates containers, either to start them from their container image or to restore checkpointed
+//! processes into them.
 
 use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use dray_migration::restore::TcpRestoreMode;
+use dray_migration::verify::VerifyMode;
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::InstanceId;
+use dray_runtime::RestoreParams;
+use tokio::sync::oneshot;
 
 use super::lease::lease;
 use super::multi_container::{self, watch_sidecars};
@@ -14,16 +22,10 @@ use super::{Lifecycle, watch_after};
 use crate::instance::{VolumeContents, criu_logs, dump_dir, recreate_dir, runtime_id};
 use crate::machine::{Machine, blocking, searchable_dir};
 use crate::network::floating_ips;
-use anyhow::{Context as _, Result, ensure};
-use dray_migration::restore::TcpRestoreMode;
-use dray_migration::verify::VerifyMode;
-use dray_model::assignment::TaskAssignment;
-use dray_model::ids::InstanceId;
-use dray_runtime::RestoreParams;
-use tokio::sync::oneshot;
 
-/// Creates and starts a task's containers from their images. Leftovers of an earlier run, except running
-/// sidecars, are removed first. The task's exit is not reported until `start_reported` fires.
+/// Creates and starts a task's containers from their images. Leftovers of an earlier run, except
+/// running sidecars, are removed first. The task's exit is not reported until `start_reported`
+/// fires.
 pub(crate) async fn start(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -48,8 +50,8 @@ pub(crate) async fn start(
             announce(lifecycle, id, task)?;
             multi_container::start(lifecycle, task, others).await?;
         }
-        // Start the main container last, so that a restarted agent that finds it running knows the start
-        // completed.
+        // Start the main container last, so that a restarted agent that finds it running knows the
+        // start completed.
         let lease = lease(lifecycle, task).await?;
         watch_after(start_reported, lifecycle.clone(), id.clone(), &container)?;
         blocking(move || {
@@ -65,13 +67,17 @@ pub(crate) async fn start(
 
 fn announce(lifecycle: &Lifecycle, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
     if let Err(error) = lifecycle.machine.network()?.announce(task.ip) {
-        tracing::warn!(instance = %id, "failed to announce the task's IP address: {:#}", anyhow::Error::from(error));
+        tracing::warn!(
+            instance = %id,
+            "failed to announce the task's IP address: {:#}",
+            anyhow::Error::from(error)
+        );
     }
     Ok(())
 }
 
-/// Prepares a task's containers for a CRIU restore: creates everything except the processes, and leaves each
-/// container's shim waiting for the checkpoint data.
+/// Prepares a task's containers for a CRIU restore: creates everything except the processes, and
+/// leaves each container's shim waiting for the checkpoint data.
 pub(crate) async fn prepare(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -79,14 +85,17 @@ pub(crate) async fn prepare(
     connections: TcpRestoreMode,
 ) -> Result<()> {
     let machine = &lifecycle.machine;
-    let criu =
-        machine.criu.as_ref().context("CRIU is not available on this node; run deploy/setup-host.sh")?;
+    let criu = machine
+        .criu
+        .as_ref()
+        .context("CRIU is not available on this node; run deploy/setup-host.sh")?;
 
     clear(lifecycle, id, Retention::Discard).await?;
     lifecycle.policy.wait_for_firewall(id, task).await?;
     let verify = verification(lifecycle).await;
     let assignment = lifecycle.node.assignment();
-    let migration = assignment.migrations.values().find(|migration| migration.task.instance() == *id);
+    let migration =
+        assignment.migrations.values().find(|migration| migration.task.instance() == *id);
     let max_downtime =
         migration.and_then(|migration| migration.params.max_downtime_ms).map(Duration::from_millis);
 
@@ -96,8 +105,15 @@ pub(crate) async fn prepare(
         let (log_dir, log_level) = criu_logs(machine, &member)?;
         let criu = criu.program().into();
         let images_dir = dump_dir(machine, &member);
-        let params =
-            RestoreParams { criu, images_dir, log_dir, log_level, connections, verify, max_downtime };
+        let params = RestoreParams {
+            criu,
+            images_dir,
+            log_dir,
+            log_level,
+            connections,
+            verify,
+            max_downtime,
+        };
         let prepare = move |machine: &Machine| {
             searchable_dir(&machine.config.run_dir.join("checkpoints"))?;
             recreate_dir(&params.images_dir)?;
@@ -114,8 +130,8 @@ pub(crate) async fn prepare(
     machine.failpoint("target-prepared").await
 }
 
-/// How thoroughly restored processes are compared with the dumped ones. It is the same for migrations and
-/// checkpoint restores.
+/// How thoroughly restored processes are compared with the dumped ones. It is the same for
+/// migrations and checkpoint restores.
 async fn verification(lifecycle: &Lifecycle) -> VerifyMode {
     let carrying = lifecycle.machine.failpoint("target-carrying").await;
     carrying.map_or(VerifyMode::WithoutCarrying, |()| lifecycle.machine.config.migration.verify)

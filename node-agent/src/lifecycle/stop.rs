@@ -1,11 +1,7 @@
 //! Stops containers.
 
-use super::Lifecycle;
-use super::bundle::stop_signal;
-use super::pause::ensure_unpaused;
-use crate::instance::{InstanceContainer, find};
-use crate::machine::Machine;
-use crate::probe::run_pre_stop;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
 use dray_model::DesiredState;
@@ -14,30 +10,37 @@ use dray_model::ids::InstanceId;
 use dray_model::signal::signal_number;
 use dray_runtime::Adopted;
 use futures::future::join_all;
-use std::time::{Duration, Instant};
 use tokio::time::timeout;
+
+use super::Lifecycle;
+use super::bundle::stop_signal;
+use super::pause::ensure_unpaused;
+use crate::instance::{InstanceContainer, find};
+use crate::machine::Machine;
+use crate::probe::run_pre_stop;
 
 /// Delay before retrying a failed container stop.
 const STOP_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// What a container has between the stop signal and SIGKILL if its `preStop` hook has used up the grace period.
+/// What a container has between the stop signal and SIGKILL if its `preStop` hook has used up the
+/// grace period.
 const GRACE_AFTER_HOOK_MIN: Duration = Duration::from_secs(2);
 
-/// Takes a task out of service, runs its `preStop` hooks, sends the stop signal, and kills the container after the
-/// grace period. Returns an event only on failure;
-/// the shim reports the exit itself.
+/// Takes a task out of service, runs its `preStop` hooks, sends the stop signal, and kills the
+/// container after the grace period. Returns an event only on failure; the shim reports the exit
+/// itself.
 pub(crate) async fn stop(
     lifecycle: &Lifecycle,
     id: &InstanceId,
     signal: Option<String>,
     grace: Duration,
 ) -> Option<InstanceEvent> {
-    // Take the task out of service only if it is stopping for good. A task that merely restarts keeps its
-    // clients.
+    // Take the task out of service only if it is stopping for good. A task that merely restarts
+    // keeps its clients.
     let task = lifecycle.node.task(id).ok();
     if task.as_ref().is_some_and(|task| task.desired == DesiredState::Stop) {
         let workload = lifecycle.node.assignment().workloads.get(&id.task.workload).cloned();
-        let has_routes =
-            workload.is_some_and(|workload| !workload.deleting && !workload.spec.ingress.is_empty());
+        let has_routes = workload
+            .is_some_and(|workload| !workload.deleting && !workload.spec.ingress.is_empty());
         lifecycle.policy.deregistration.wait(&id.task, has_routes).await;
     }
     let grace = match task {
@@ -47,7 +50,9 @@ pub(crate) async fn stop(
     let started = Instant::now();
     loop {
         let grace_left = grace.saturating_sub(started.elapsed());
-        let Err(error) = try_stop(lifecycle, id, signal.clone(), grace_left).await else { return None };
+        let Err(error) = try_stop(lifecycle, id, signal.clone(), grace_left).await else {
+            return None;
+        };
         tracing::warn!(instance = %id, "failed to stop container: {error:#}");
         if started.elapsed() >= grace {
             return Some(InstanceEvent::StopFailed { message: format!("{error:#}") });
@@ -56,7 +61,8 @@ pub(crate) async fn stop(
     }
 }
 
-/// Runs the `preStop` hooks of all of a task's containers, and returns what is left of the grace period.
+/// Runs the `preStop` hooks of all of a task's containers, and returns what is left of the grace
+/// period.
 async fn run_pre_stop_hooks(
     lifecycle: &Lifecycle,
     id: &InstanceId,
@@ -71,8 +77,10 @@ async fn run_pre_stop_hooks(
     {
         return grace;
     }
-    join_all(InstanceContainer::all_of(id, task).into_iter().map(|one| run_pre_stop(machine, node, one)))
-        .await;
+    join_all(
+        InstanceContainer::all_of(id, task).into_iter().map(|one| run_pre_stop(machine, node, one)),
+    )
+    .await;
     grace.saturating_sub(started.elapsed()).max(grace.min(GRACE_AFTER_HOOK_MIN))
 }
 

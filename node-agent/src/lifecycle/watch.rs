@@ -1,10 +1,9 @@
-//! Watches containers. One thread per container reads the events of its shim (parent process) and forwards
-//! them to the node actor (the agent's main event loop).
+//! Watches containers. One thread per container reads the events of its shim (parent process) and
+//! forwards them to the node actor (the agent's main event loop).
 
-use super::Lifecycle;
-use super::run::{ContainerRun, ExitInfo};
-use crate::instance::{InstanceContainer, exit_cause, runtime_id};
-use crate::machine::Machine;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::backoff::is_stable;
@@ -14,19 +13,22 @@ use dray_model::task::Exit;
 use dray_runtime::{
     Container, ContainerEvents, ContainerExit as ShimExit, ContainerPhase, RequestError, ShimEvent,
 };
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, oneshot};
 
-/// Stack size of the thread that watches one container. It can be small, because the thread only waits for
-/// events and forwards them.
+use super::Lifecycle;
+use super::run::{ContainerRun, ExitInfo};
+use crate::instance::{InstanceContainer, exit_cause, runtime_id};
+use crate::machine::Machine;
+
+/// Stack size of the thread that watches one container. It can be small, because the thread only
+/// waits for events and forwards them.
 const WATCHER_STACK_BYTES: usize = 128 << 10;
 /// Delay before reconnecting to a container's shim (parent process) after the connection broke.
 const SHIM_RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Watches a container until it exits. The returned receiver gets all other events from the container's shim,
-/// such as the progress of a restore.
+/// Watches a container until it exits. The returned receiver gets all other events from the
+/// container's shim, such as the progress of a restore.
 pub(crate) fn watch(
     lifecycle: Lifecycle,
     id: InstanceId,
@@ -38,9 +40,9 @@ pub(crate) fn watch(
     watch_after(start_reported, lifecycle, id, container)
 }
 
-/// Watches a container that is about to start. Its exit is not reported until `start_reported` fires, because
-/// the agent would otherwise attribute the exit to an earlier run. If the sender is dropped, the container
-/// never started and its exit is not reported.
+/// Watches a container that is about to start. Its exit is not reported until `start_reported`
+/// fires, because the agent would otherwise attribute the exit to an earlier run. If the sender is
+/// dropped, the container never started and its exit is not reported.
 pub(crate) fn watch_after(
     start_reported: oneshot::Receiver<()>,
     lifecycle: Lifecycle,
@@ -55,13 +57,14 @@ pub(crate) fn watch_after(
         run.main_exited(&ended.0);
         let (exit, reason) = task_exit(&lifecycle.machine, &id, ended);
         let stable = stable(&lifecycle, &id);
-        Handle::current()
-            .block_on(lifecycle.node.send_event(&id, InstanceEvent::Exited { exit, stable, reason }));
+        Handle::current().block_on(
+            lifecycle.node.send_event(&id, InstanceEvent::Exited { exit, stable, reason }),
+        );
     })
 }
 
-/// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the container
-/// exits.
+/// Spawns the thread that reads the events of one container's shim and calls `on_exit` when the
+/// container exits.
 pub(super) fn listen(
     member: InstanceContainer,
     container: &Container,
@@ -77,8 +80,8 @@ pub(super) fn listen(
         .spawn(move || {
             let _entered = runtime.enter();
             let ended = follow(&member, shim, &sender, &run);
-            // Close the channel now, so that a listening restore sees immediately that no more events will
-            // come.
+            // Close the channel now, so that a listening restore sees immediately that no more
+            // events will come.
             drop(sender);
             on_exit(&run, ended);
             free_tmpfs_mounts(run.lifecycle.machine.clone(), member);
@@ -92,13 +95,16 @@ fn free_tmpfs_mounts(machine: Machine, member: InstanceContainer) {
     tokio::task::spawn_blocking(move || {
         if let Err(error) = machine.runtime.free_tmpfs_mounts(&runtime_id(&member)) {
             let error = anyhow::Error::from(error);
-            tracing::warn!(instance = %member, "failed to free the container's tmpfs mounts: {error:#}");
+            tracing::warn!(
+                instance = %member,
+                "failed to free the container's tmpfs mounts: {error:#}"
+            );
         }
     });
 }
 
-/// Handles the events of a container's shim until the container exits. Returns the exit status, and the
-/// reason if the shim knows one.
+/// Handles the events of a container's shim until the container exits. Returns the exit status, and
+/// the reason if the shim knows one.
 fn follow(
     id: &InstanceContainer,
     mut shim: ShimEventStream,
@@ -109,11 +115,17 @@ fn follow(
         match event {
             ShimEvent::Exited { exit } => return exit_info(Some(exit)),
             ShimEvent::PagesLoaded { pages, faults, ms } => {
-                tracing::info!(instance = %id, pages, faults, ms, "all of the container's memory pages are restored");
+                tracing::info!(
+                    instance = %id,
+                    pages,
+                    faults,
+                    ms,
+                    "all of the container's memory pages are restored"
+                );
                 run.report_filled();
             }
-            // The shim sends its current state first on every connection, because earlier events may have
-            // been missed.
+            // The shim sends its current state first on every connection, because earlier events
+            // may have been missed.
             ShimEvent::State { state } => {
                 if state.exit.is_some() {
                     return exit_info(state.exit);
@@ -145,7 +157,10 @@ impl ShimEventStream {
                 Ok(Some(event)) => return Some(event),
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(instance = %self.container.instance(), "failed to read shim events: {error}");
+                    tracing::warn!(
+                        instance = %self.container.instance(),
+                        "failed to read shim events: {error}"
+                    );
                     std::thread::sleep(SHIM_RECONNECT_DELAY);
                 }
             }
@@ -160,7 +175,10 @@ impl ShimEventStream {
                 Err(RequestError::Connect { .. }) => return None,
                 Err(error) => {
                     let error = anyhow::Error::from(error);
-                    tracing::warn!(instance = %self.container.instance(), "failed to reconnect to the shim: {error:#}");
+                    tracing::warn!(
+                        instance = %self.container.instance(),
+                        "failed to reconnect to the shim: {error:#}"
+                    );
                     std::thread::sleep(SHIM_RECONNECT_DELAY);
                 }
             }
@@ -168,7 +186,8 @@ impl ShimEventStream {
     }
 }
 
-/// The exit status assumed for a container whose shim has died: killed by SIGKILL along with the shim.
+/// The exit status assumed for a container whose shim has died: killed by SIGKILL along with the
+/// shim.
 pub(crate) fn lost_exit() -> Exit {
     Exit { code: 137, signal: 9, oom_killed: false, node_oom: false, at_ms: unix_ms() }
 }
@@ -178,7 +197,8 @@ pub(crate) fn exit_info(exit: Option<ShimExit>) -> ExitInfo {
     exit.map_or((lost_exit(), None), |exit| (model_exit(&exit), exit.error))
 }
 
-/// A task's exit status: that of the container recorded as the cause, or else that of the main container.
+/// A task's exit status: that of the container recorded as the cause, or else that of the main
+/// container.
 fn task_exit(machine: &Machine, id: &InstanceId, main: ExitInfo) -> ExitInfo {
     exit_cause(machine, id).map_or(main, |cause| (cause.exit, Some(cause.to_string())))
 }
@@ -186,8 +206,12 @@ fn task_exit(machine: &Machine, id: &InstanceId, main: ExitInfo) -> ExitInfo {
 /// Whether the container ran long enough to reset its restart backoff.
 fn stable(lifecycle: &Lifecycle, id: &InstanceId) -> bool {
     let Ok(Some(state)) = lifecycle.machine.last_state(id) else { return false };
-    let policy = lifecycle.node.assignment().tasks.get(&id.task).map(|task| task.template.restart.clone());
-    let ran = state.exit.zip(state.started_at_ms).map(|(exit, at)| exit.finished_at_ms.saturating_sub(at));
+    let policy =
+        lifecycle.node.assignment().tasks.get(&id.task).map(|task| task.template.restart.clone());
+    let ran = state
+        .exit
+        .zip(state.started_at_ms)
+        .map(|(exit, at)| exit.finished_at_ms.saturating_sub(at));
     policy.zip(ran).is_some_and(|(policy, ms)| is_stable(&policy, Duration::from_millis(ms)))
 }
 

@@ -1,16 +1,18 @@
 //! Tracks the blocking threads that create resources for a task instance.
 //!
-//! A thread can't be cancelled. It keeps running after its caller has gone, and could recreate files that
-//! were just removed. So an instance is removed only after all its threads have finished.
+//! A thread can't be cancelled. It keeps running after its caller has gone, and could recreate
+//! files that were just removed. So an instance is removed only after all its threads have
+//! finished.
 
-use crate::instance::InstanceMap;
 use dray_model::ids::InstanceId;
 use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
+use crate::instance::InstanceMap;
+
 impl InstanceMap<TaskTracker> {
-    /// Spawns a blocking thread on behalf of a task instance, and tracks it so that the instance's removal
-    /// can wait for it.
+    /// Spawns a blocking thread on behalf of a task instance, and tracks it so that the instance's
+    /// removal can wait for it.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         id: &InstanceId,

@@ -1,6 +1,9 @@
 //! The agent's configuration file (TOML). Unknown keys are rejected.
 
-use crate::files::PathContext as _;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_migration::verify::VerifyMode;
 use dray_model::address::ID_RANGE;
@@ -8,11 +11,11 @@ use dray_model::spec::Labels;
 use dray_model::{CpuMillis, MemoryBytes, NodeName, installed};
 use dray_pki::tls::CertificateFiles;
 use serde::Deserialize;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-/// A host directory that containers may mount: `/srv/photos` is read-only, `/srv/photos:rw` is writable.
+use crate::files::PathContext as _;
+
+/// A host directory that containers may mount: `/srv/photos` is read-only, `/srv/photos:rw` is
+/// writable.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct AllowedPath {
@@ -24,10 +27,12 @@ impl TryFrom<String> for AllowedPath {
     type Error = anyhow::Error;
     fn try_from(text: String) -> Result<AllowedPath> {
         let path = text.strip_suffix(":rw").unwrap_or(&text);
-        let is_plain = Path::new(path).is_absolute() && !path.ends_with('/') && !path.contains("/.");
+        let is_plain =
+            Path::new(path).is_absolute() && !path.ends_with('/') && !path.contains("/.");
         ensure!(
             is_plain && !path.contains(':'),
-            "invalid host path {text:?}: must be a normalized absolute path, optionally followed by `:rw`"
+            "invalid host path {text:?}: must be a normalized absolute path, optionally followed \
+             by `:rw`"
         );
         Ok(AllowedPath { path: path.to_owned(), writable: path != text })
     }
@@ -47,14 +52,17 @@ pub(crate) struct Config {
     pub(crate) run_dir: PathBuf,
     /// The address at which other agents and the schedulers reach this agent.
     pub(crate) listen: SocketAddr,
-    /// The node's IP address in the underlay network, used as the endpoint of the tunnels between nodes.
+    /// The node's IP address in the underlay network, used as the endpoint of the tunnels between
+    /// nodes.
     pub(crate) underlay_ip: Ipv4Addr,
-    /// Scheduler addresses. One is enough to find the leader, but list all of them in case one is down.
+    /// Scheduler addresses. One is enough to find the leader, but list all of them in case one is
+    /// down.
     pub(crate) schedulers: Vec<SocketAddr>,
     /// Parent cgroup of all containers, relative to the agent's own cgroup.
     #[serde(default = "default_cgroup")]
     pub(crate) cgroup: PathBuf,
-    /// The CA certificates, and the node's certificate and key. The agent rewrites them when it renews.
+    /// The CA certificates, and the node's certificate and key. The agent rewrites them when it
+    /// renews.
     #[serde(default = "default_tls")]
     pub(crate) tls: CertificateFiles,
     /// Labels by which workloads select nodes.
@@ -63,8 +71,8 @@ pub(crate) struct Config {
     /// Node-local directories that containers may mount. Containers that use them can't migrate.
     #[serde(default)]
     pub(crate) host_paths: Vec<AllowedPath>,
-    /// Directories that containers may mount and that have the same contents on every node that lists them,
-    /// such as a network filesystem.
+    /// Directories that containers may mount and that have the same contents on every node that
+    /// lists them, such as a network filesystem.
     #[serde(default)]
     pub(crate) shared_paths: Vec<AllowedPath>,
     /// Resources available to all tasks combined. Defaults to the whole machine.
@@ -73,7 +81,8 @@ pub(crate) struct Config {
     /// Limits that keep tasks and container images from exhausting the machine's disk and memory.
     #[serde(default)]
     pub(crate) limits: Limits,
-    /// The first host UID and GID mapped into containers. Must be the same on all nodes of a cluster.
+    /// The first host UID and GID mapped into containers. Must be the same on all nodes of a
+    /// cluster.
     #[serde(default = "default_first_id")]
     pub(crate) first_id: u32,
     /// The VXLAN overlay that connects containers across nodes.
@@ -91,14 +100,16 @@ pub(crate) struct Config {
     /// The file whose contents change with each boot.
     #[serde(default = "default_boot_id_file")]
     pub(crate) boot_id_file: PathBuf,
-    /// Whether nodes on this kernel share a migrating task's mounts instead of copying its files. Such nodes
-    /// trust each other with all of their files.
+    /// Whether nodes on this kernel share a migrating task's mounts instead of copying its files.
+    /// Such nodes trust each other with all of their files.
     #[serde(default)]
     pub(crate) hand_over_mounts: bool,
-    /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a database.
+    /// Whether this node's tasks may connect to non-Dray services on the cluster's nodes, such as a
+    /// database.
     #[serde(default)]
     pub(crate) open_nodes: bool,
-    /// Whether this node's tasks may connect to link-local addresses, and so to a cloud's metadata service.
+    /// Whether this node's tasks may connect to link-local addresses, and so to a cloud's metadata
+    /// service.
     #[serde(default)]
     pub(crate) open_metadata: bool,
     /// TCP ports that are never forwarded to a task, besides Dray's own.
@@ -121,12 +132,12 @@ pub(crate) enum Encryption {
     Wireguard,
 }
 
-/// Maximum number of network connections per migration. No network needs more to be saturated, and each uses
-/// up to 36 MiB of the agent's memory.
+/// Maximum number of network connections per migration. No network needs more to be saturated, and
+/// each uses up to 36 MiB of the agent's memory.
 const CONNECTIONS_MAX: u32 = 16;
 
-/// Resources available to all tasks on the node combined, enforced by the kernel. Unset fields default to
-/// what the machine has.
+/// Resources available to all tasks on the node combined, enforced by the kernel. Unset fields
+/// default to what the machine has.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Capacity {
@@ -135,11 +146,13 @@ pub(crate) struct Capacity {
     pub(crate) pids: Option<u64>,
     /// Disk space available to volumes.
     pub(crate) disk: Option<MemoryBytes>,
-    /// Extended resources that the scheduler counts but the node doesn't enforce, such as `gpu = 2`.
+    /// Extended resources that the scheduler counts but the node doesn't enforce, such as
+    /// `gpu = 2`.
     pub(crate) counted: dray_model::placement::CountedResources,
 }
 
-/// Limits that keep tasks and images from exhausting the machine. The defaults are in [`super::limits`].
+/// Limits that keep tasks and images from exhausting the machine. The defaults are in
+/// [`super::limits`].
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Limits {
@@ -163,8 +176,8 @@ pub(crate) struct MigrationConfig {
     pub(crate) bandwidth: Option<MemoryBytes>,
     /// Maximum number of connections per migration. The default depends on the number of CPUs.
     pub(crate) connections: Option<u32>,
-    /// How thoroughly a task's restored processes are compared with the dumped ones after a restore on this
-    /// node.
+    /// How thoroughly a task's restored processes are compared with the dumped ones after a restore
+    /// on this node.
     pub(crate) verify: VerifyMode,
 }
 
@@ -186,7 +199,8 @@ impl Default for MaintenanceConfig {
         MaintenanceConfig {
             reboot_command: "systemctl reboot".into(),
             upgrade_command: "apt-get update --error-on=any && DEBIAN_FRONTEND=noninteractive \
-                apt-get upgrade --yes --with-new-pkgs -o DPkg::Lock::Timeout=300 -o Dpkg::Options::=--force-confold"
+                              apt-get upgrade --yes --with-new-pkgs -o DPkg::Lock::Timeout=300 -o \
+                              Dpkg::Options::=--force-confold"
                 .into(),
             allow_commands: false,
             shutdown_deadline: Duration::from_mins(2),
@@ -252,7 +266,10 @@ impl Config {
     }
 
     pub(crate) fn boot_id(&self) -> Result<String> {
-        Ok(std::fs::read_to_string(&self.boot_id_file).failed_to("read", &self.boot_id_file)?.trim().into())
+        Ok(std::fs::read_to_string(&self.boot_id_file)
+            .failed_to("read", &self.boot_id_file)?
+            .trim()
+            .into())
     }
 
     fn parse(text: &str) -> Result<Config> {
@@ -263,7 +280,10 @@ impl Config {
             !config.listen.ip().is_unspecified(),
             "listen: must be the address that other machines connect to, not a wildcard"
         );
-        ensure!((1..1 << 24).contains(&config.vxlan.vni), "vxlan.vni: must be between 1 and 16777215");
+        ensure!(
+            (1..1 << 24).contains(&config.vxlan.vni),
+            "vxlan.vni: must be between 1 and 16777215"
+        );
         ensure!(
             config.first_id >= ID_RANGE && config.first_id.is_multiple_of(ID_RANGE),
             "first_id: must be a positive multiple of {ID_RANGE}, such as 1073741824"

@@ -1,19 +1,22 @@
 //! Chooses the CRIU binary that this node uses. Dray validates and patches CRIU's images according
 //! to the source code of one tested build, so any other build must pass a self-test first.
 
-use anyhow::{Context as _, Result, ensure};
-use dray_migration::criu::Criu;
-use dray_migration::validation::check_format;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use dray_migration::criu::Criu;
+use dray_migration::validation::check_format;
 
 const TESTED_PACKAGES: &str = include_str!("../../../deploy/host/criu-packages.txt");
 const SELF_TEST_SCRIPT: &str = include_str!("../../../deploy/host/probe-criu.sh");
 
 /// Finds a working CRIU, and returns it with its version. Without CRIU, containers still run.
 pub(super) fn find(data_dir: &Path) -> Option<(Criu, String)> {
-    let log = |error: &_| tracing::error!("migrations and checkpoints are disabled on this node: {error:#}");
+    let log = |error: &_| {
+        tracing::error!("migrations and checkpoints are disabled on this node: {error:#}")
+    };
     try_find(data_dir).inspect_err(log).ok()
 }
 
@@ -21,7 +24,9 @@ pub(super) fn find(data_dir: &Path) -> Option<(Criu, String)> {
 pub(crate) fn untested_criu_warning(criu: &Criu) -> Option<String> {
     let program = criu.program().display();
     (!is_tested(criu)).then(|| {
-        format!("{program} passed a self-test, but is not the build of CRIU that Dray is tested with")
+        format!(
+            "{program} passed a self-test, but is not the build of CRIU that Dray is tested with"
+        )
     })
 }
 
@@ -31,12 +36,18 @@ fn try_find(data_dir: &Path) -> Result<(Criu, String)> {
 
     if !is_tested(&criu) {
         self_test(&criu, data_dir).with_context(|| {
-            format!("the untested CRIU {version} at {} failed the self-test", criu.program().display())
+            format!(
+                "the untested CRIU {version} at {} failed the self-test",
+                criu.program().display()
+            )
         })?;
     }
 
     if let Err(error) = criu.warm_cache() {
-        tracing::warn!("failed to warm up CRIU, so it will start more slowly: {:#}", anyhow::anyhow!(error));
+        tracing::warn!(
+            "failed to warm up CRIU, so it will start more slowly: {:#}",
+            anyhow::anyhow!(error)
+        );
     }
     Ok((criu, version))
 }
@@ -44,9 +55,12 @@ fn try_find(data_dir: &Path) -> Result<(Criu, String)> {
 /// Whether CRIU was unpacked from the tested package, by the checksums that `criu.sh` has recorded.
 /// Its libraries may differ, because they don't affect the images.
 fn is_tested(criu: &Criu) -> bool {
-    let recorded = fs::read_to_string(criu.program().with_file_name("packages.txt")).unwrap_or_default();
+    let recorded =
+        fs::read_to_string(criu.program().with_file_name("packages.txt")).unwrap_or_default();
     let tested = TESTED_PACKAGES.lines().find(|line| line.contains("/criu_"));
-    tested.and_then(|line| line.split_once(' ')).is_some_and(|(checksum, _)| recorded.contains(checksum))
+    tested
+        .and_then(|line| line.split_once(' '))
+        .is_some_and(|(checksum, _)| recorded.contains(checksum))
 }
 
 /// Dumps and restores a process with a TCP connection, and checks that Dray knows all its images.

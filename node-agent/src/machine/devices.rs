@@ -1,19 +1,22 @@
 //! Maps the device numbers that the cluster gives to tasks onto this machine's.
 
-use super::Machine;
-use super::kernel_files::read;
+use std::ops::RangeInclusive;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
 use dray_volume::CHOSEN_MINORS;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use std::ops::RangeInclusive;
 
-/// The anonymous minor numbers of containers' roots and tmpfs mounts. Those below are left to what the
-/// machine mounts before the agent starts.
+use super::Machine;
+use super::kernel_files::read;
+
+/// The anonymous minor numbers of containers' roots and tmpfs mounts. Those below are left to what
+/// the machine mounts before the agent starts.
 pub(crate) const ANONYMOUS_MINORS: RangeInclusive<u32> = 1024..=1024 + DEVICE_NUMBERS - 1;
 
-/// Nodes on one kernel can't all reserve the same numbers, so they count up to a number at each start.
-/// They use this many, from this one: high enough to be free again for a checkpoint's restore.
+/// Nodes on one kernel can't all reserve the same numbers, so they count up to a number at each
+/// start. They use this many, from this one: high enough to be free again for a checkpoint's
+/// restore.
 const SHARED_KERNEL_MINORS: u32 = 384;
 /// On a shared kernel, an overlay's layers take the numbers after its own.
 const SHARED_KERNEL_STRIDE: u32 = 8;
@@ -25,7 +28,8 @@ const VOLUMES_PER_TASK: u32 = 128;
 const OPEN_FILES_MIN: u64 = 2 * *ANONYMOUS_MINORS.end() as u64;
 
 impl Machine {
-    /// Starts to reserve the cluster's device numbers. Containers that start meanwhile wait for that.
+    /// Starts to reserve the cluster's device numbers. Containers that start meanwhile wait for
+    /// that.
     pub(super) fn reserve_devices(&self) -> Result<()> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
@@ -41,7 +45,9 @@ impl Machine {
         let machine = self.clone();
         std::thread::spawn(move || {
             if let Err(error) = machine.runtime.device_numbers().reserve(ANONYMOUS_MINORS) {
-                tracing::error!("failed to reserve device numbers, so tasks can't migrate here: {error}");
+                tracing::error!(
+                    "failed to reserve device numbers, so tasks can't migrate here: {error}"
+                );
             }
         });
         Ok(())
@@ -50,7 +56,9 @@ impl Machine {
     /// Returns the minor numbers with which a container's root and tmpfs mounts start.
     pub(crate) fn anonymous_minors(&self, devices: DeviceRange) -> Vec<u32> {
         if self.config.shares_kernel() {
-            let minor = |number| SHARED_KERNEL_MINORS + number * SHARED_KERNEL_STRIDE % SHARED_KERNEL_MINORS;
+            let minor = |number| {
+                SHARED_KERNEL_MINORS + number * SHARED_KERNEL_STRIDE % SHARED_KERNEL_MINORS
+            };
             devices.numbers().map(minor).collect()
         } else {
             devices.numbers().map(|number| ANONYMOUS_MINORS.start() + number).collect()
@@ -68,7 +76,8 @@ impl Machine {
     }
 }
 
-/// Returns a minor number that the cluster gives to no volume, and that is most likely free everywhere.
+/// Returns a minor number that the cluster gives to no volume, and that is most likely free
+/// everywhere.
 pub(crate) fn any_loop_minor() -> u32 {
     rand::random_range(CHOSEN_MINORS.start + DEVICE_NUMBERS * VOLUMES_PER_TASK..CHOSEN_MINORS.end)
 }

@@ -1,14 +1,16 @@
 //! Failpoints: named places where tests inject faults into the agent.
 //!
-//! Failpoints are inactive unless the environment variable `DRAY_FAILPOINTS` names a directory. When node `N`
-//! reaches point `P`, it reads the file `N.P` in that directory. `pause` blocks until the file is removed,
-//! and `fail` makes the step fail. In both cases the node first writes `N.P.reached` to notify the test.
+//! Failpoints are inactive unless the environment variable `DRAY_FAILPOINTS` names a directory.
+//! When node `N` reaches point `P`, it reads the file `N.P` in that directory. `pause` blocks until
+//! the file is removed, and `fail` makes the step fail. In both cases the node first writes
+//! `N.P.reached` to notify the test.
 
-use anyhow::{Context as _, Result, bail};
-use dray_model::NodeName;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail};
+use dray_model::NodeName;
 
 static DIR: LazyLock<Option<PathBuf>> =
     LazyLock::new(|| std::env::var_os("DRAY_FAILPOINTS").map(PathBuf::from));

@@ -1,15 +1,17 @@
-//! The format version of the agent's data directory. A directory with another version is rejected before
-//! anything in it is modified.
+//! The format version of the agent's data directory. A directory with another version is rejected
+//! before anything in it is modified.
 
-use crate::files::PathContext as _;
-use anyhow::{Result, ensure};
-use dray_linux::file::replace_file_durably;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// The data directory format that this agent reads and writes. Increment it when an agent would misread its
-/// predecessor's data.
+use anyhow::{Result, ensure};
+use dray_linux::file::replace_file_durably;
+
+use crate::files::PathContext as _;
+
+/// The data directory format that this agent reads and writes. Increment it when an agent would
+/// misread its predecessor's data.
 const FORMAT: &str = "5";
 /// The format assumed for a data directory that predates the `format` file.
 const UNRECORDED: &str = "1";
@@ -28,8 +30,9 @@ pub(super) fn ensure_supported(data_dir: &Path) -> Result<()> {
     };
     ensure!(
         found.trim() == FORMAT,
-        "the data directory {} has format {}, and this agent supports only format {FORMAT}. Nothing was changed: run the \
-         release that wrote it, or set `data_dir` to an empty directory",
+        "the data directory {} has format {}, and this agent supports only format {FORMAT}. \
+         Nothing was changed: run the release that wrote it, or set `data_dir` to an empty \
+         directory",
         data_dir.display(),
         found.trim()
     );

@@ -21,14 +21,15 @@ pub(super) fn ensure_same_machine(data_dir: &Path, sysfs: &Path) -> Result<()> {
 
     ensure!(
         recorded.is_empty() || !recorded.is_disjoint(&ids),
-        "this disk comes from another machine, with the hardware IDs {recorded:?}. If that one is off for good, run \
-         `rm {}`. If this is its clone, run `clusterctl leave --yes` here",
+        "this disk comes from another machine, with the hardware IDs {recorded:?}. If that one is \
+         off for good, run `rm {}`. If this is its clone, run `clusterctl leave --yes` here",
         file.display()
     );
 
     if ids.is_empty() {
         tracing::warn!(
-            "clones of this machine can't be detected: it has no system UUID and no permanent MAC address"
+            "clones of this machine can't be detected: it has no system UUID and no permanent MAC \
+             address"
         );
     } else if recorded.is_empty() {
         write_json_durably(&file, &ids)?;
@@ -50,7 +51,9 @@ fn hardware_ids(sysfs: &Path) -> io::Result<BTreeSet<String>> {
         let link = link?.path();
         if let Ok(address) = read(link.join("bonding_slave/perm_hwaddr")) {
             addresses.insert(address);
-        } else if link.join("device").exists() && read(link.join("addr_assign_type"))? == PERMANENT_ADDRESS {
+        } else if link.join("device").exists()
+            && read(link.join("addr_assign_type"))? == PERMANENT_ADDRESS
+        {
             addresses.insert(read(link.join("address"))?);
         }
     }

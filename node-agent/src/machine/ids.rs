@@ -1,41 +1,46 @@
-//! The host UIDs and GIDs reserved for containers. Each cluster IP address has its own ID range, and the
-//! first range starts at `first_id`.
+//! The host UIDs and GIDs reserved for containers. Each cluster IP address has its own ID range,
+//! and the first range starts at `first_id`.
 //!
-//! Images, volumes and writable layers are stored with unshifted IDs, so `first_id` can be changed whenever
-//! no container is running.
+//! Images, volumes and writable layers are stored with unshifted IDs, so `first_id` can be changed
+//! whenever no container is running.
 
-use super::config::Config;
-use crate::files::PathContext as _;
+use std::fs;
+use std::ops::Range;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_linux::file::replace_file;
 use dray_model::ClusterCidr;
 use dray_model::address::ID_RANGE;
-use std::fs;
-use std::ops::Range;
 
-/// Rejects a change of `first_id` (the first host UID and GID mapped into containers) while the node has
-/// containers, because a new container could get an existing one's IDs.
+use super::config::Config;
+use crate::files::PathContext as _;
+
+/// Rejects a change of `first_id` (the first host UID and GID mapped into containers) while the
+/// node has containers, because a new container could get an existing one's IDs.
 pub(super) fn ensure_unchanged(config: &Config) -> Result<()> {
     let record = config.run_dir.join("first-id");
-    let before = fs::read_to_string(&record).ok().and_then(|text| text.parse().ok()).unwrap_or(ID_RANGE);
+    let before =
+        fs::read_to_string(&record).ok().and_then(|text| text.parse().ok()).unwrap_or(ID_RANGE);
     if before == config.first_id {
         return Ok(());
     }
     ensure!(
         fs::read_dir(config.run_dir.join("containers"))?.next().is_none(),
-        "first_id can't change while this node has containers with IDs starting at {before}: revert it and drain the node, or reboot the node"
+        "first_id can't change while this node has containers with IDs starting at {before}: \
+         revert it and drain the node, or reboot the node"
     );
     replace_file(&record, config.first_id.to_string().as_bytes()).failed_to("write", &record)
 }
 
-/// Checks that there are enough host UIDs and GIDs to give each address in the cluster CIDR its own range.
-/// Warns about host users whose subordinate IDs overlap them.
+/// Checks that there are enough host UIDs and GIDs to give each address in the cluster CIDR its own
+/// range. Warns about host users whose subordinate IDs overlap them.
 pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
     let ids = all(first_id, cidr)?;
     for file in ["/etc/subuid", "/etc/subgid"] {
         for user in overlapping_users(&fs::read_to_string(file).unwrap_or_default(), &ids) {
             tracing::warn!(
-                "{file} gives {user} IDs that overlap those of containers, so {user} can act as container users: remove the entry, or change `first_id`"
+                "{file} gives {user} IDs that overlap those of containers, so {user} can act as \
+                 container users: remove the entry, or change `first_id`"
             );
         }
     }
@@ -44,7 +49,10 @@ pub(super) fn check(first_id: u32, cidr: ClusterCidr) -> Result<()> {
 
 fn all(first_id: u32, cidr: ClusterCidr) -> Result<Range<u64>> {
     let end = first_id.checked_add(cidr.hosts() * ID_RANGE).with_context(|| {
-        format!("first_id: not enough IDs above {first_id} for all addresses in {cidr}; use a lower value")
+        format!(
+            "first_id: not enough IDs above {first_id} for all addresses in {cidr}; use a lower \
+             value"
+        )
     })?;
     Ok(first_id.into()..end.into())
 }

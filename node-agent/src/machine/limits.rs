@@ -1,12 +1,14 @@
-//! Node-wide limits on tasks and container images, which leave enough resources for the system and the agent.
+//! Node-wide limits on tasks and container images, which leave enough resources for the system and
+//! the agent.
 
-use super::config::Config;
-use super::kernel_files::read;
-use crate::files::PathContext as _;
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{DiskReserve, UnpackLimits};
 use dray_model::MemoryBytes;
 use procfs::{Current as _, Meminfo};
+
+use super::config::Config;
+use super::kernel_files::read;
+use crate::files::PathContext as _;
 
 /// The node's effective `[limits]`, with defaults derived from the machine's size.
 #[derive(Debug)]
@@ -28,7 +30,8 @@ impl NodeLimits {
         let or = |set: Option<MemoryBytes>, default| set.map_or(default, |bytes| bytes.0);
         let disk = rustix::fs::statvfs(&dir).failed_to("get the disk size of", &dir)?;
         // A tmpfs without a limit reports zero blocks.
-        let disk = if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
+        let disk =
+            if disk.f_blocks == 0 { u64::MAX } else { disk.f_blocks.saturating_mul(disk.f_frsize) };
         let memory = Meminfo::current().context("failed to read /proc/meminfo")?.mem_total;
         let memory_reserve = or(limits.memory_reserve, (memory / 20).clamp(128 << 20, 2 << 30));
         ensure!(

@@ -1,9 +1,9 @@
 //! Collects the node's capacity and capabilities, which are reported to the scheduler.
 
-use super::config::Config;
-use super::kernel_files::read;
-use super::limits::NodeLimits;
-use crate::files::PathContext as _;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
 use anyhow::{Context, Result};
 use dray_migration::dirty::DirtyTracking as Tracking;
 use dray_migration::preflight::cpu;
@@ -12,26 +12,37 @@ use dray_model::migration::DirtyTracking;
 use dray_model::node::COMMON_SETTINGS;
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
-use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
 
-/// Describes this node: capacity, software versions and supported dirty-page tracking methods. `criu` is the
-/// CRIU version, or empty if no usable CRIU is installed.
-pub(crate) fn about(config: &Config, bounds: &NodeLimits, criu: &str, cgroup: &str) -> Result<NodeInfo> {
+use super::config::Config;
+use super::kernel_files::read;
+use super::limits::NodeLimits;
+use crate::files::PathContext as _;
+
+/// Describes this node: capacity, software versions and supported dirty-page tracking methods.
+/// `criu` is the CRIU version, or empty if no usable CRIU is installed.
+pub(crate) fn about(
+    config: &Config,
+    bounds: &NodeLimits,
+    criu: &str,
+    cgroup: &str,
+) -> Result<NodeInfo> {
     let cpus = std::thread::available_parallelism().context("failed to count CPUs")?.get();
     let disk_bytes = disk_bytes(&config.data_dir)?;
     if config.capacity.memory.is_some_and(|memory| memory.0 > bounds.memory_bytes) {
         let mib = bounds.memory_bytes >> 20;
         tracing::warn!(
-            "capacity.memory exceeds the {mib} MiB that are available to tasks after limits.memory_reserve"
+            "capacity.memory exceeds the {mib} MiB that are available to tasks after \
+             limits.memory_reserve"
         );
     }
     Ok(NodeInfo {
         boot_id: config.boot_id()?,
         labels: config.labels.clone(),
         capacity: ResourceAmounts {
-            cpu_millis: config.capacity.cpu.map_or(u64::try_from(cpus).unwrap_or(1) * 1000, |cpu| cpu.0),
+            cpu_millis: config
+                .capacity
+                .cpu
+                .map_or(u64::try_from(cpus).unwrap_or(1) * 1000, |cpu| cpu.0),
             memory_bytes: config.capacity.memory.map_or(bounds.memory_bytes, |memory| memory.0),
             pids: config.capacity.pids.unwrap_or(bounds.pids),
             disk_bytes: config.capacity.disk.map_or(disk_bytes, |disk| disk.0),
@@ -67,25 +78,29 @@ fn has_firewall() -> bool {
     let checked = dray_network::check_firewall_support();
     if let Err(error) = &checked {
         tracing::error!(
-            "the firewall is unavailable, so tasks with `allowFrom` or `egress` will not be placed on this node: {error}"
+            "the firewall is unavailable, so tasks with `allowFrom` or `egress` will not be \
+             placed on this node: {error}"
         );
     }
     checked.is_ok()
 }
 
-/// The dirty-page tracking methods that a migration to or from this node may negotiate. As a target, the node
-/// accepts memory tracked by any method. As a source, it uses the best one it has.
+/// The dirty-page tracking methods that a migration to or from this node may negotiate. As a
+/// target, the node accepts memory tracked by any method. As a source, it uses the best one it has.
 fn dirty_tracking(criu: &str) -> BTreeSet<DirtyTracking> {
     match Tracking::detect() {
         // Migration requires CRIU.
         _ if criu.is_empty() => BTreeSet::new(),
-        Tracking::WriteProtect => BTreeSet::from([DirtyTracking::WriteProtect, DirtyTracking::SoftDirty]),
+        Tracking::WriteProtect => {
+            BTreeSet::from([DirtyTracking::WriteProtect, DirtyTracking::SoftDirty])
+        }
         Tracking::SoftDirty => BTreeSet::from([DirtyTracking::SoftDirty]),
         Tracking::None => BTreeSet::new(),
     }
 }
 
-/// Reads the CPU's features. On failure returns an empty set, which disables the CPU compatibility check.
+/// Reads the CPU's features. On failure returns an empty set, which disables the CPU compatibility
+/// check.
 fn cpu_features() -> CpuFeatures {
     match cpu::read() {
         Ok((flags, xsave_bytes)) => CpuFeatures { flags, xsave_bytes },
@@ -96,8 +111,8 @@ fn cpu_features() -> CpuFeatures {
     }
 }
 
-/// Disk capacity for volumes: 90% of the space that is free or already used by volumes. The rest is left for
-/// new images, logs and containers' writable layers.
+/// Disk capacity for volumes: 90% of the space that is free or already used by volumes. The rest is
+/// left for new images, logs and containers' writable layers.
 fn disk_bytes(data_dir: &Path) -> Result<u64> {
     let measured = || {
         let disk = rustix::fs::statvfs(data_dir)?;

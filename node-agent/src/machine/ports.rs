@@ -1,31 +1,41 @@
 //! Finds the host ports in use on this node, which a published port would shadow.
 
-use super::Machine;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
 use anyhow::Result;
 use dray_network::Transport;
 use dray_network::encryption::WIREGUARD_PORT;
 use dray_proto::internal::ListeningPortsResponse;
 use procfs::{ProcError, ProcResult, net};
-use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::Machine;
 
 /// Start of Linux's default ephemeral port range.
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
 impl Machine {
     /// The ports that are never forwarded to a task, also while their listener restarts.
-    pub(crate) fn reserved_ports(&self, schedulers: &BTreeSet<SocketAddr>) -> BTreeSet<(Transport, u16)> {
+    pub(crate) fn reserved_ports(
+        &self,
+        schedulers: &BTreeSet<SocketAddr>,
+    ) -> BTreeSet<(Transport, u16)> {
         let config = &self.config;
         let is_local = |ip: IpAddr| {
-            ip == config.listen.ip() || self.about.capabilities.addresses.iter().any(|own| own.addr() == ip)
+            ip == config.listen.ip()
+                || self.about.capabilities.addresses.iter().any(|own| own.addr() == ip)
         };
-        let daemons = schedulers.iter().chain([&config.listen]).filter(|address| is_local(address.ip()));
+        let daemons =
+            schedulers.iter().chain([&config.listen]).filter(|address| is_local(address.ip()));
         let tcp = daemons.map(SocketAddr::port).chain(config.reserved_ports.iter().copied());
 
-        let wireguard = (config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
+        let wireguard =
+            (config.encryption == super::Encryption::Wireguard).then_some(WIREGUARD_PORT);
         let udp = [config.vxlan.port].into_iter().chain(wireguard);
 
-        tcp.map(|port| (Transport::Tcp, port)).chain(udp.map(|port| (Transport::Udp, port))).collect()
+        tcp.map(|port| (Transport::Tcp, port))
+            .chain(udp.map(|port| (Transport::Udp, port)))
+            .collect()
     }
 
     /// The host's TCP and UDP ports that are reserved, or currently have a listener.
@@ -34,9 +44,12 @@ impl Machine {
         schedulers: &BTreeSet<SocketAddr>,
     ) -> Result<ListeningPortsResponse> {
         let resolver = self.network().ok().map(|network| network.spec().resolver);
-        let tcp = both_families(net::tcp(), net::tcp6())?.map(|one| (one.local_address, one.remote_address));
-        let udp = both_families(net::udp(), net::udp6())?.map(|one| (one.local_address, one.remote_address));
-        // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a listener.
+        let tcp = both_families(net::tcp(), net::tcp6())?
+            .map(|one| (one.local_address, one.remote_address));
+        let udp = both_families(net::udp(), net::udp6())?
+            .map(|one| (one.local_address, one.remote_address));
+        // Skip ephemeral ports: a UDP client briefly holds one, and is indistinguishable from a
+        // listener.
         let udp = listening(udp, resolver).into_iter().filter(|port| *port < FIRST_EPHEMERAL_PORT);
         let mut ports = ListeningPortsResponse {
             tcp: listening(tcp, resolver).into_iter().map(u32::from).collect(),
@@ -54,21 +67,24 @@ impl Machine {
 }
 
 /// Joins the kernel's IPv4 and IPv6 tables of a protocol's sockets (proc_pid_net(5)).
-fn both_families<T>(v4: ProcResult<Vec<T>>, v6: ProcResult<Vec<T>>) -> Result<impl Iterator<Item = T>> {
+fn both_families<T>(
+    v4: ProcResult<Vec<T>>,
+    v6: ProcResult<Vec<T>>,
+) -> Result<impl Iterator<Item = T>> {
     // The kernel may have no IPv6.
     let v6 = if let Err(ProcError::NotFound(_)) = v6 { Vec::new() } else { v6? };
     Ok(v4?.into_iter().chain(v6))
 }
 
-/// The listening ports among sockets with the given local and remote addresses. Skips loopback addresses and
-/// Dray's DNS server, to which published ports don't apply.
+/// The listening ports among sockets with the given local and remote addresses. Skips loopback
+/// addresses and Dray's DNS server, to which published ports don't apply.
 fn listening(
     sockets: impl Iterator<Item = (SocketAddr, SocketAddr)>,
     resolver: Option<Ipv4Addr>,
 ) -> BTreeSet<u16> {
     let is_exempt = |ip: IpAddr| ip.is_loopback() || Some(ip) == resolver.map(IpAddr::V4);
-    let listeners =
-        sockets.filter(|(local, remote)| remote.port() == 0 && !is_exempt(local.ip().to_canonical()));
+    let listeners = sockets
+        .filter(|(local, remote)| remote.port() == 0 && !is_exempt(local.ip().to_canonical()));
     listeners.map(|(local, _)| local.port()).collect()
 }
 
@@ -100,8 +116,12 @@ mod tests {
             ("[::1]:25", "[::]:0"),
             ("[::]:80", "[::]:0"),
         ];
-        let sockets = sockets.map(|(local, remote)| (local.parse().unwrap(), remote.parse().unwrap()));
-        assert_eq!(listening(sockets.into_iter(), Some(Ipv4Addr::new(10, 88, 0, 1))), [22, 80].into());
+        let sockets =
+            sockets.map(|(local, remote)| (local.parse().unwrap(), remote.parse().unwrap()));
+        assert_eq!(
+            listening(sockets.into_iter(), Some(Ipv4Addr::new(10, 88, 0, 1))),
+            [22, 80].into()
+        );
         assert_eq!(listening(sockets.into_iter(), None), [22, 53, 80].into());
     }
 }

@@ -3,13 +3,15 @@
 //! A network file system is identified from the mount table alone, because any access to it blocks
 //! while its server is down.
 
-use super::config::Config;
-use super::{Machine, blocking};
-use dray_linux::mountinfo;
-use dray_model::node::Capabilities;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use dray_linux::mountinfo;
+use dray_model::node::Capabilities;
+
+use super::config::Config;
+use super::{Machine, blocking};
 
 const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -106,7 +108,10 @@ fn identify(table: &str, root: &Path, path: &Path) -> Option<String> {
     let mount = above.max_by_key(|mount| mount.point.as_os_str().len())?;
 
     let is_local = LOCAL_FILESYSTEMS.contains(&mount.fs_type);
-    if mount.fs_type == "autofs" || mount.point == Path::new("/") || (is_local && mount.point != path) {
+    if mount.fs_type == "autofs"
+        || mount.point == Path::new("/")
+        || (is_local && mount.point != path)
+    {
         return None;
     }
 
@@ -144,7 +149,11 @@ mod tests {
             ("/bound", Some("nfs4 files:/export/photos")),
             ("/srv/nfs/photos", Some("nfs4 files:/export/photos")),
         ] {
-            assert_eq!(identify(table, Path::new("/"), Path::new(path)).as_deref(), expected, "{path}");
+            assert_eq!(
+                identify(table, Path::new("/"), Path::new(path)).as_deref(),
+                expected,
+                "{path}"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Keeps the links between volumes and their replicas ([`dray_volume::LinkId`]) from one transfer to the next.
+//! Keeps the links between volumes and their replicas ([`dray_volume::LinkId`]) from one transfer
+//! to the next.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,9 @@ struct LinkEnd {
 
 /// Wraps a sender that serves only one transfer.
 pub(crate) fn unshared(sender: BlockSender) -> SenderGuard {
-    Arc::new(AsyncMutex::new(sender)).try_lock_owned().unwrap_or_else(|_| unreachable!("the mutex is new"))
+    Arc::new(AsyncMutex::new(sender))
+        .try_lock_owned()
+        .unwrap_or_else(|_| unreachable!("the mutex is new"))
 }
 
 impl VolumeLinks {
@@ -35,7 +38,8 @@ impl VolumeLinks {
 
     pub(crate) fn share(&self, dir: &Path, sender: BlockSender) -> SenderGuard {
         let guard = unshared(sender);
-        self.0.lock().entry(dir.to_owned()).or_default().sender = Some(SenderGuard::mutex(&guard).clone());
+        self.0.lock().entry(dir.to_owned()).or_default().sender =
+            Some(SenderGuard::mutex(&guard).clone());
         guard
     }
 

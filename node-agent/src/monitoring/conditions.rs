@@ -80,14 +80,21 @@ impl NodeConditions {
         }
         probes.extend(capabilities.addresses.iter().copied().map(NodeProbe::Link));
         probes.extend(
-            self.machine.config.shared_paths.iter().map(|shared| NodeProbe::SharedPath(shared.path.clone())),
+            self.machine
+                .config
+                .shared_paths
+                .iter()
+                .map(|shared| NodeProbe::SharedPath(shared.path.clone())),
         );
         probes
     }
 
     async fn watch(&self, probe: NodeProbe) {
-        let hang_timeout =
-            if matches!(probe, NodeProbe::SharedPath(_)) { SHARE_HANG_TIMEOUT } else { HANG_TIMEOUT };
+        let hang_timeout = if matches!(probe, NodeProbe::SharedPath(_)) {
+            SHARE_HANG_TIMEOUT
+        } else {
+            HANG_TIMEOUT
+        };
         let mut failures = 0;
         loop {
             let mut check = pin!(self.check(&probe));
@@ -112,10 +119,14 @@ impl NodeConditions {
     async fn check(&self, probe: &NodeProbe) -> Result<()> {
         let machine = &self.machine;
         match probe {
-            NodeProbe::Disk => machine.blocking(|machine| check_disk(&machine.config.data_dir)).await,
+            NodeProbe::Disk => {
+                machine.blocking(|machine| check_disk(&machine.config.data_dir)).await
+            }
             NodeProbe::Overlay => network::check_overlay(machine, &self.node.assignment()).await,
             NodeProbe::Dns => machine.blocking(network::check_dns).await,
-            NodeProbe::Forwarding => network::check_forwarding(machine, &self.node.assignment()).await,
+            NodeProbe::Forwarding => {
+                network::check_forwarding(machine, &self.node.assignment()).await
+            }
             // An outage of the schedulers isn't this node's fault.
             NodeProbe::Catalog if self.contact.silence_ms() > OUTAGE_SILENCE_MS => Ok(()),
             NodeProbe::Catalog => self.catalog.check_subscribed(),

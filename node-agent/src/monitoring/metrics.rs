@@ -1,11 +1,14 @@
-//! Serves `/metrics` to the clients of the agent's port that aren't daemons. Each connection gets one short turn.
+//! Serves `/metrics` to the clients of the agent's port that aren't daemons. Each connection gets
+//! one short turn.
 
 mod access;
 mod containers;
 
-use crate::contact::LeaderContact;
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
 use access::Access;
 use dray_pki::accept::{AcceptedConnection, UntrustedClients};
 use dray_pki::tls::{Connection, PeerCertificate};
@@ -15,13 +18,13 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
-use std::convert::Infallible;
-use std::pin::pin;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+
+use crate::contact::LeaderContact;
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
 
 /// How long a connection may last. Prometheus' default timeout is ten seconds.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -73,7 +76,10 @@ impl Exporter {
         let mut http = Builder::new(TokioExecutor::new());
         http.http1().max_buf_size(HEADERS_BYTES_MAX.into());
         let limit = u32::from(HEADERS_BYTES_MAX);
-        http.http2().max_concurrent_streams(1).max_header_list_size(limit).initial_stream_window_size(limit);
+        http.http2()
+            .max_concurrent_streams(1)
+            .max_header_list_size(limit)
+            .initial_stream_window_size(limit);
         let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
         if requested.run_until_cancelled(connection.as_mut()).await.is_none() {
             connection.as_mut().graceful_shutdown();
@@ -88,7 +94,10 @@ impl Exporter {
         peer: &PeerCertificate,
     ) -> Result<String, Refusal> {
         if (request.method(), request.uri().path()) != (&Method::GET, "/metrics") {
-            return Err((StatusCode::FORBIDDEN, "a node agent serves users only GET /metrics".into()));
+            return Err((
+                StatusCode::FORBIDDEN,
+                "a node agent serves users only GET /metrics".into(),
+            ));
         }
         self.access.check(request.headers(), peer).await?;
         let (_turn, exporter) = (self.turn.lock().await, self.clone());
@@ -101,7 +110,11 @@ impl Exporter {
         let age_ms = self.contact.current().renewed_ms.map(|_| self.contact.silence_ms());
         let mut scrape = Scrape::new(machine.credentials.certificate().map(|own| own.expires_ms));
         let capacity = machine.about.capacity;
-        scrape.add("machine_cpu_cores", "CPU that the node offers", capacity.cpu_millis as f64 / 1000.0);
+        scrape.add(
+            "machine_cpu_cores",
+            "CPU that the node offers",
+            capacity.cpu_millis as f64 / 1000.0,
+        );
         scrape.add("machine_memory_bytes", "Memory that the node offers", capacity.memory_bytes);
         scrape.add(
             "dray_agent_leader_contact_age_seconds",
@@ -122,6 +135,8 @@ fn respond(result: Result<String, Refusal>) -> Response<String> {
         result.map_or_else(|(status, why)| (status, why + "\n"), |text| (StatusCode::OK, text));
     let mut response = Response::new(text);
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(dray_telemetry::CONTENT_TYPE));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(dray_telemetry::CONTENT_TYPE));
     response
 }

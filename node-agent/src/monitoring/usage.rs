@@ -1,11 +1,13 @@
-//! Measures the resource usage of tasks and of other processes on the machine. The leader uses it to decide
-//! which tasks to migrate to balance load.
+//! Measures the resource usage of tasks and of other processes on the machine. The leader uses it
+//! to decide which tasks to migrate to balance load.
 //!
-//! The agent also keeps each task's usage history, to hand it to a new leader, and its recent samples, for charts.
+//! The agent also keeps each task's usage history, to hand it to a new leader, and its recent
+//! samples, for charts.
 
-use crate::handle::NodeHandle;
-use crate::instance::{InstanceContainer, local_volume};
-use crate::machine::Machine;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use dray_linux::clock::{boot_ms, unix_ms};
 use dray_model::assignment::Assignment;
@@ -15,13 +17,14 @@ use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage, UsageHistories
 use dray_runtime::CgroupUsage;
 use parking_lot::Mutex;
 use procfs::{Current, CurrentSI, KernelStats, Meminfo};
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 
-/// Interval for sampling CPU and memory usage while the node's memory usage is high or new tasks have just
-/// started.
+use crate::handle::NodeHandle;
+use crate::instance::{InstanceContainer, local_volume};
+use crate::machine::Machine;
+
+/// Interval for sampling CPU and memory usage while the node's memory usage is high or new tasks
+/// have just started.
 const FAST_INTERVAL_MS: u64 = 2_000;
 /// Share of the node's memory, in percent, above which usage is sampled at the fast interval.
 const HIGH_MEMORY_PERCENT: u64 = 60;
@@ -50,8 +53,9 @@ pub(crate) struct RecentSamples(Arc<Mutex<VecDeque<(u64, NodeUsage)>>>);
 impl RecentSamples {
     /// Returns the samples of a task, or of the whole node.
     pub(crate) fn of(&self, task: Option<&TaskId>) -> Vec<(u64, TaskUsage)> {
-        let select =
-            |usage: &NodeUsage| task.map_or_else(|| Some(usage.total()), |id| usage.tasks.get(id).copied());
+        let select = |usage: &NodeUsage| {
+            task.map_or_else(|| Some(usage.total()), |id| usage.tasks.get(id).copied())
+        };
         self.0.lock().iter().filter_map(|(at_ms, usage)| Some((*at_ms, select(usage)?))).collect()
     }
 
@@ -61,7 +65,8 @@ impl RecentSamples {
         let mut kept_ms = 0;
         samples.retain(|(at_ms, _)| {
             let is_needed = |age_ms| {
-                age_ms < ALL_SAMPLES_KEPT_MS || *at_ms >= kept_ms + REPORT_INTERVAL_MS - FAST_INTERVAL_MS
+                age_ms < ALL_SAMPLES_KEPT_MS
+                    || *at_ms >= kept_ms + REPORT_INTERVAL_MS - FAST_INTERVAL_MS
             };
             let keeps = now_ms
                 .checked_sub(*at_ms)
@@ -99,8 +104,9 @@ pub(crate) async fn run_sampler(
                     });
                 if before.at_ms > 0 {
                     let is_migrating = !node.assignment().migrations.is_empty();
-                    histories
-                        .send_modify(|histories| record(&machine, histories, (&before, &now), is_migrating));
+                    histories.send_modify(|histories| {
+                        record(&machine, histories, (&before, &now), is_migrating)
+                    });
                     samples.push(histories.borrow().last(), unix_ms());
                 }
                 before = now;
@@ -151,9 +157,17 @@ fn read(machine: &Machine, assignment: &Assignment) -> Result<Counters> {
         + cpu.nice
         + cpu.system
         + [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum::<u64>();
-    let available_bytes =
-        Meminfo::current().context("failed to read /proc/meminfo")?.mem_available.unwrap_or(u64::MAX);
-    Ok(Counters { at_ms: boot_ms(), tasks, volume_bytes, ticks: (idle, idle + busy), available_bytes })
+    let available_bytes = Meminfo::current()
+        .context("failed to read /proc/meminfo")?
+        .mem_available
+        .unwrap_or(u64::MAX);
+    Ok(Counters {
+        at_ms: boot_ms(),
+        tasks,
+        volume_bytes,
+        ticks: (idle, idle + busy),
+        available_bytes,
+    })
 }
 
 fn record(
@@ -164,30 +178,42 @@ fn record(
 ) {
     let mut usage = NodeUsage::default();
     for (id, containers) in &now.tasks {
-        let pairs =
-            containers.iter().filter_map(|(number, now)| Some((&before.tasks.get(id)?.get(number)?.0, now)));
-        let each =
-            pairs.map(|(earlier, (later, limit))| rates(earlier, later, *limit, now.at_ms - before.at_ms));
+        let pairs = containers
+            .iter()
+            .filter_map(|(number, now)| Some((&before.tasks.get(id)?.get(number)?.0, now)));
+        let each = pairs.map(|(earlier, (later, limit))| {
+            rates(earlier, later, *limit, now.at_ms - before.at_ms)
+        });
         // A restarting task keeps its history and counts as using nothing in the meantime.
-        let used =
-            each.reduce(combine).or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
+        let used = each
+            .reduce(combine)
+            .or_else(|| histories.tasks.get(&id.task).map(|_| TaskUsage::default()));
         let volume_bytes = now.volume_bytes[&id.task];
         usage.tasks.extend(used.map(|used| (id.task.clone(), TaskUsage { volume_bytes, ..used })));
     }
-    // Keep the last value of non-task usage during a migration, whose overhead is brief and whose memory
-    // already counts for its task. Also keep it while a task has no rates yet, or that task would count as
-    // non-task usage.
-    let is_complete =
-        now.tasks.iter().all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
-    let held = histories.other.as_ref().filter(|_| is_migrating || !is_complete).map(|other| other.last);
+    // Keep the last value of non-task usage during a migration, whose overhead is brief and whose
+    // memory already counts for its task. Also keep it while a task has no rates yet, or that task
+    // would count as non-task usage.
+    let is_complete = now
+        .tasks
+        .iter()
+        .all(|(id, containers)| containers.is_empty() || usage.tasks.contains_key(&id.task));
+    let held =
+        histories.other.as_ref().filter(|_| is_migrating || !is_complete).map(|other| other.last);
     usage.other = held.unwrap_or_else(|| non_task_usage(machine, usage.total(), before, now));
     histories.tasks.retain(|task, _| usage.tasks.contains_key(task));
     histories.record(&usage, machine.about.capacity, unix_ms());
 }
 
-/// Computes how much of the node's capacity goes to steal time and to processes outside of tasks. With
-/// `[capacity]`, those have the rest of the machine's CPUs first, and their memory doesn't count.
-fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &Counters) -> TaskUsage {
+/// Computes how much of the node's capacity goes to steal time and to processes outside of tasks.
+/// With `[capacity]`, those have the rest of the machine's CPUs first, and their memory doesn't
+/// count.
+fn non_task_usage(
+    machine: &Machine,
+    tasks: TaskUsage,
+    before: &Counters,
+    now: &Counters,
+) -> TaskUsage {
     let configured = &machine.config.capacity;
     let capacity = machine.about.capacity;
     let unused_millis = capacity.cpu_millis.saturating_sub(tasks.cpu_millis);
@@ -199,22 +225,37 @@ fn non_task_usage(machine: &Machine, tasks: TaskUsage, before: &Counters, now: &
         unavailable_millis(unused_millis, machine.about.capabilities.cpus, before.ticks, now.ticks)
     };
     let taken_bytes = capacity.memory_bytes.saturating_sub(now.available_bytes);
-    let bytes =
-        if configured.memory.is_some() { 0 } else { taken_bytes.saturating_sub(tasks.unreclaimable_bytes) };
-    TaskUsage { cpu_millis, working_set_bytes: bytes, unreclaimable_bytes: bytes, ..TaskUsage::default() }
+    let bytes = if configured.memory.is_some() {
+        0
+    } else {
+        taken_bytes.saturating_sub(tasks.unreclaimable_bytes)
+    };
+    TaskUsage {
+        cpu_millis,
+        working_set_bytes: bytes,
+        unreclaimable_bytes: bytes,
+        ..TaskUsage::default()
+    }
 }
 
 /// Computes one container's resource usage between two cgroup samples. CPU microseconds per elapsed
 /// millisecond are millicores; stall microseconds per millisecond are permille of pressure.
-fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, elapsed_ms: u64) -> TaskUsage {
+fn rates(
+    before: &CgroupUsage,
+    now: &CgroupUsage,
+    limit_millis: Option<u64>,
+    elapsed_ms: u64,
+) -> TaskUsage {
     let rate = |before_us: u64, now_us: u64| now_us.saturating_sub(before_us) / elapsed_ms.max(1);
-    let share = |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
+    let share =
+        |before_us, now_us| u32::try_from(rate(before_us, now_us).min(1000)).unwrap_or(1000);
     let cpu_millis = rate(before.cpu_us, now.cpu_us);
     let pressures = before.pressure.zip(now.pressure);
     TaskUsage {
         cpu_millis,
         cpu_pressure_permille: pressures.map(|(before, now)| share(before.cpu_us, now.cpu_us)),
-        memory_pressure_permille: pressures.map(|(before, now)| share(before.memory_us, now.memory_us)),
+        memory_pressure_permille: pressures
+            .map(|(before, now)| share(before.memory_us, now.memory_us)),
         is_at_limit: limit_millis.is_some_and(|limit| cpu_millis * 100 >= limit * AT_LIMIT_PERCENT),
         working_set_bytes: now.working_set_bytes,
         unreclaimable_bytes: now.unreclaimable_bytes,
@@ -222,8 +263,8 @@ fn rates(before: &CgroupUsage, now: &CgroupUsage, limit_millis: Option<u64>, ela
     }
 }
 
-/// Combines the resource usage of two containers of a task. The CPU pressure, and whether the task runs at
-/// its CPU limit, come from the container that uses more CPU.
+/// Combines the resource usage of two containers of a task. The CPU pressure, and whether the task
+/// runs at its CPU limit, come from the container that uses more CPU.
 fn combine(one: TaskUsage, other: TaskUsage) -> TaskUsage {
     TaskUsage {
         cpu_millis: one.cpu_millis + other.cpu_millis,
@@ -249,7 +290,8 @@ mod tests {
     /// Of four CPUs, the node offers two, and its tasks use one.
     #[test]
     fn stolen_cpu_counts_once_the_rest_of_the_machine_is_busy() {
-        let unavailable = [300, 100, 50, 0].map(|idle| unavailable_millis(1000, 4, (0, 0), (idle, 400)));
+        let unavailable =
+            [300, 100, 50, 0].map(|idle| unavailable_millis(1000, 4, (0, 0), (idle, 400)));
         assert_eq!(unavailable, [0, 0, 500, 1000]);
     }
 }

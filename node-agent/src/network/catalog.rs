@@ -1,17 +1,19 @@
-//! This node's copy of the catalog of all workloads in the cluster ([`dray_model::catalog`]). A scheduler
-//! streams updates through `endpoints`.
+//! This node's copy of the catalog of all workloads in the cluster ([`dray_model::catalog`]). A
+//! scheduler streams updates through `endpoints`.
 //!
-//! The catalog is also persisted, so a restarted agent can answer DNS queries immediately, even if no
-//! scheduler is running.
+//! The catalog is also persisted, so a restarted agent can answer DNS queries immediately, even if
+//! no scheduler is running.
 
-use crate::files::{read_json, write_json};
-use crate::machine::{Machine, blocking};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use anyhow::{Result, bail};
 use dray_model::catalog::{self, CatalogChange};
 use parking_lot::Mutex;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use tokio::sync::watch;
+
+use crate::files::{read_json, write_json};
+use crate::machine::{Machine, blocking};
 
 /// Shared handle to the node's copy of the workload catalog. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -27,7 +29,11 @@ impl Catalog {
     pub(crate) fn open(machine: &Machine) -> Catalog {
         let path: PathBuf = machine.config.run_dir.join("catalog.json");
         let known: catalog::Catalog = read_json(&path).ok().flatten().unwrap_or_default();
-        Catalog { path: path.into(), current: watch::Sender::new(Arc::new(known)), failure: Arc::default() }
+        Catalog {
+            path: path.into(),
+            current: watch::Sender::new(Arc::new(known)),
+            failure: Arc::default(),
+        }
     }
 
     pub(crate) fn current(&self) -> Arc<catalog::Catalog> {
@@ -39,7 +45,8 @@ impl Catalog {
         self.current.subscribe()
     }
 
-    /// Applies a catalog change from a scheduler. `index` is the last Raft log entry that the scheduler knew.
+    /// Applies a catalog change from a scheduler. `index` is the last Raft log entry that the
+    /// scheduler knew.
     pub(crate) fn apply(&self, change: CatalogChange, index: u64) {
         self.current.send_modify(|known| Arc::make_mut(known).apply(change, index));
         *self.failure.lock() = None;
@@ -53,7 +60,8 @@ impl Catalog {
     pub(crate) fn check_subscribed(&self) -> Result<()> {
         match &*self.failure.lock() {
             Some(failure) => bail!(
-                "the agent doesn't learn of new services and tasks: {failure}; check that it reaches the schedulers"
+                "the agent doesn't learn of new services and tasks: {failure}; check that it \
+                 reaches the schedulers"
             ),
             None => Ok(()),
         }

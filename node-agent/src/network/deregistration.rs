@@ -5,18 +5,22 @@
 //!                                                  the task's node <--the index that all have applied--'
 //! ```
 //!
-//! Nodes report only while the catalog has a stopping task, and only a node that waits asks the leader.
+//! Nodes report only while the catalog has a stopping task, and only a node that waits asks the
+//! leader.
 
-use crate::handle::publish;
-use crate::network::catalog::Catalog;
+use std::time::Duration;
+
 use dray_model::catalog;
 use dray_model::ids::TaskId;
 use dray_model::ingress::TASKS_REFRESH_INTERVAL;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// How long a stopping task waits for the nodes. One whose agent is down can't confirm, and soon counts as silent.
+use crate::handle::publish;
+use crate::network::catalog::Catalog;
+
+/// How long a stopping task waits for the nodes. One whose agent is down can't confirm, and soon
+/// counts as silent.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between requests to the leader while a task waits.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(25);
@@ -25,7 +29,8 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(25);
 #[derive(Debug, Clone)]
 pub(crate) struct Deregistration {
     catalog: Catalog,
-    /// The last catalog with a stopping task that this node has applied. Written by the policy enforcer.
+    /// The last catalog with a stopping task that this node has applied. Written by the policy
+    /// enforcer.
     pub(crate) applied: watch::Sender<u64>,
     /// Signaled to make the session ask the leader for `confirmed`.
     pub(crate) requests: watch::Sender<()>,
@@ -54,18 +59,23 @@ impl Deregistration {
     /// Whether another task of the workload can take over the task's clients.
     fn has_substitute(&self, task: &TaskId) -> bool {
         let catalog = self.catalog.current();
-        let mut tasks = catalog.services.get(&task.workload).into_iter().flat_map(|service| &service.tasks);
+        let mut tasks =
+            catalog.services.get(&task.workload).into_iter().flat_map(|service| &service.tasks);
         tasks.any(|(slot, other)| *slot != task.slot && other.ready)
     }
 
-    /// Waits until no node sends new connections to a stopping task, and the ingress no new requests. Returns at once
-    /// if they have nowhere else to go: the ingress can hold a request, but a node can only refuse a connection.
+    /// Waits until no node sends new connections to a stopping task, and the ingress no new
+    /// requests. Returns at once if they have nowhere else to go: the ingress can hold a request,
+    /// but a node can only refuse a connection.
     pub(crate) async fn wait(&self, task: &TaskId, has_routes: bool) {
         if !has_routes && !self.has_substitute(task) {
             return;
         }
         if timeout(CONFIRMATION_TIMEOUT, self.until_confirmed(task)).await.is_err() {
-            tracing::warn!(%task, "stopping the task although not all nodes have taken it out of service");
+            tracing::warn!(
+                %task,
+                "stopping the task although not all nodes have taken it out of service"
+            );
         }
         if has_routes {
             // The ingress's node has confirmed, but Caddy may have asked its DNS just before.

@@ -1,8 +1,8 @@
 //! The DNS server for containers.
 //!
 //! Every node serves DNS at the same IP address, so a container's `resolv.conf` stays valid after a
-//! migration. Cluster names are resolved from the catalog; all other queries are forwarded to the node's
-//! upstream resolvers.
+//! migration. Cluster names are resolved from the catalog; all other queries are forwarded to the
+//! node's upstream resolvers.
 //!
 //! ```text
 //! container --query--> answer: shop, shop-0, db.blog, tasks.shop, _http._tcp.shop, 17.0.88.10.in-addr.arpa
@@ -12,9 +12,9 @@
 mod answer;
 mod forward;
 
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
-use crate::network::catalog::Catalog;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
 use answer::{Answer, ClusterRanges, answer, answer_alias};
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::namespace;
@@ -26,9 +26,11 @@ use hickory_server::Server;
 use hickory_server::net::runtime::Time;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
-use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 use tokio::net::{TcpListener, UdpSocket};
+
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+use crate::network::catalog::Catalog;
 
 const DNS_PORT: u16 = 53;
 /// Idle timeout of a DNS-over-TCP connection.
@@ -55,7 +57,8 @@ pub(crate) async fn run_server(machine: Machine, node: NodeHandle, catalog: Cata
             }
         }
     };
-    let mut server = Server::new(DnsHandler { catalog, node, ranges, forwarder: Forwarder::default() });
+    let mut server =
+        Server::new(DnsHandler { catalog, node, ranges, forwarder: Forwarder::default() });
     server.register_socket(udp);
     server.register_listener(tcp, TCP_TIMEOUT, TCP_RESPONSE_BUFFER);
     server.block_until_done().await.map_err(|error| anyhow!("{error}")).context("DNS server failed")

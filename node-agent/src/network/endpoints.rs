@@ -1,5 +1,5 @@
-//! Resolves task IP addresses to the nodes that host them, on demand, and programs the kernel's overlay
-//! forwarding entries.
+//! Resolves task IP addresses to the nodes that host them, on demand, and programs the kernel's
+//! overlay forwarding entries.
 //!
 //! ```text
 //! instance --packet--> kernel --miss--> resolver --subscribes to the address--> any scheduler
@@ -7,45 +7,53 @@
 //!                        '--route, reply---'
 //! ```
 //!
-//! One async task owns the known locations ([`map`]). The kernel keeps them too, so resolved addresses stay
-//! reachable while the agent is down, and a restarted agent resumes from the kernel's tables. Addresses
-//! unused for ten minutes are dropped.
+//! One async task owns the known locations ([`map`]). The kernel keeps them too, so resolved
+//! addresses stay reachable while the agent is down, and a restarted agent resumes from the
+//! kernel's tables. Addresses unused for ten minutes are dropped.
 
 mod map;
 mod pending;
 mod subscription;
 
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
-use crate::network::catalog::Catalog;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::assignment::Assignment;
 use dray_model::catalog::CatalogChange;
 use dray_network::{EndpointMiss, NodeNetwork};
 use map::{EndpointMap, Location};
 use pending::PendingLookups;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
-use std::time::Duration;
 use subscription::{SubscriptionEvent, SubscriptionHandle};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// Interval between checks for timed-out address lookups. Also the window for [`MAX_LOOKUPS_PER_INTERVAL`].
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+use crate::network::catalog::Catalog;
+
+/// Interval between checks for timed-out address lookups. Also the window for
+/// [`MAX_LOOKUPS_PER_INTERVAL`].
 const LOOKUP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of address lookups handled per container per [`LOOKUP_CHECK_INTERVAL`]; the container retransmits the rest.
-/// This keeps an address scan from overloading the schedulers or starving other containers.
+/// Maximum number of address lookups handled per container per [`LOOKUP_CHECK_INTERVAL`]; the
+/// container retransmits the rest. This keeps an address scan from overloading the schedulers or
+/// starving other containers.
 const MAX_LOOKUPS_PER_INTERVAL: u32 = 100;
-/// How long a scheduler may take to report which node hosts an IP address before the agent switches to
-/// another scheduler.
+/// How long a scheduler may take to report which node hosts an IP address before the agent switches
+/// to another scheduler.
 const SCHEDULER_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between scans for remote IP addresses that are no longer in use, whose location updates the agent
-/// then unsubscribes from.
+/// Interval between scans for remote IP addresses that are no longer in use, whose location updates
+/// the agent then unsubscribes from.
 const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Tells the kernel which node hosts an overlay IP address whenever it lacks a forwarding entry. Runs for the
-/// lifetime of the agent.
-pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Catalog) -> Result<()> {
+/// Tells the kernel which node hosts an overlay IP address whenever it lacks a forwarding entry.
+/// Runs for the lifetime of the agent.
+pub(crate) async fn run_resolver(
+    machine: Machine,
+    node: NodeHandle,
+    catalog: Catalog,
+) -> Result<()> {
     let mut assignment = node.watch_assignment();
     // The node's network is set up before its first assignment arrives.
     assignment.wait_for(|_| machine.network().is_ok()).await?;
@@ -96,20 +104,21 @@ pub(crate) async fn run_resolver(machine: Machine, node: NodeHandle, catalog: Ca
     }
 }
 
-/// Finds the node that hosts each overlay IP address, and holds the kernel's lookups that are waiting for a
-/// result.
+/// Finds the node that hosts each overlay IP address, and holds the kernel's lookups that are
+/// waiting for a result.
 struct EndpointResolver<'a> {
     network: &'a NodeNetwork,
     map: EndpointMap,
     pending: PendingLookups,
-    /// The subscription to endpoint locations on the current scheduler, and when it was established.
+    /// The subscription to endpoint locations on the current scheduler, and when it was
+    /// established.
     subscription: Option<(SubscriptionHandle, Instant)>,
     /// The workload catalog, whose updates arrive on the same stream as endpoint locations.
     catalog: Catalog,
     /// The parts of a change that have arrived, and the log index of the first.
     partial_change: Option<(CatalogChange, u64)>,
-    /// The cluster's generation as of the node's last assignment. It increases when an operator accepts a
-    /// Raft log that has lost entries.
+    /// The cluster's generation as of the node's last assignment. It increases when an operator
+    /// accepts a Raft log that has lost entries.
     cluster_generation: Option<u64>,
 }
 
@@ -120,8 +129,8 @@ impl EndpointResolver<'_> {
         if std::mem::replace(&mut self.cluster_generation, generation)
             .is_some_and(|old| Some(old) != generation)
         {
-            // The cluster generation changed, so log indexes may have gone backwards. Reconnect to get all
-            // subscribed addresses again.
+            // The cluster generation changed, so log indexes may have gone backwards. Reconnect to
+            // get all subscribed addresses again.
             self.map.forget_indexes();
             self.subscription = None;
         }
@@ -132,7 +141,8 @@ impl EndpointResolver<'_> {
     async fn handle_lookup(&mut self, miss: EndpointMiss) {
         let address = miss.address();
         match self.map.find(address) {
-            // The kernel entry is incomplete, or the address was resolved after the packet was sent.
+            // The kernel entry is incomplete, or the address was resolved after the packet was
+            // sent.
             Location::Remote(node) => self.set_endpoint(address, node, vec![miss]).await,
             // The local owner of the address replies itself.
             Location::Local => {}
@@ -176,8 +186,8 @@ impl EndpointResolver<'_> {
         }
     }
 
-    /// Updates the kernel's overlay forwarding entries for `addresses` and replies to the lookups that were
-    /// waiting for them.
+    /// Updates the kernel's overlay forwarding entries for `addresses` and replies to the lookups
+    /// that were waiting for them.
     async fn sync_addresses(&mut self, addresses: BTreeSet<Ipv4Addr>) {
         for address in addresses {
             let misses = self.pending.take(address);
@@ -201,8 +211,8 @@ impl EndpointResolver<'_> {
         }
     }
 
-    /// Tells the scheduler which addresses were added to or removed from the location subscription. While
-    /// disconnected these changes are dropped, because a new connection sends the full set.
+    /// Tells the scheduler which addresses were added to or removed from the location subscription.
+    /// While disconnected these changes are dropped, because a new connection sends the full set.
     async fn flush_subscription(&mut self) {
         let request = self.map.take_changes();
         if let Some((handle, _)) = &self.subscription {
@@ -210,7 +220,8 @@ impl EndpointResolver<'_> {
         }
     }
 
-    /// Expires timed-out lookups, and switches to another scheduler if the current one is unresponsive.
+    /// Expires timed-out lookups, and switches to another scheduler if the current one is
+    /// unresponsive.
     async fn check_pending_lookups(&mut self) {
         let now = Instant::now();
         for address in self.pending.expire(now) {
@@ -226,7 +237,8 @@ impl EndpointResolver<'_> {
     async fn unsubscribe_idle(&mut self) {
         match self.network.forwarding_tables().await {
             Ok(tables) => {
-                let idle = tables.remote.into_iter().map(|(address, remote)| (address, remote.idle));
+                let idle =
+                    tables.remote.into_iter().map(|(address, remote)| (address, remote.idle));
                 let left = self.map.unsubscribe_idle(&idle.collect());
                 self.sync_addresses(left).await;
             }
@@ -238,10 +250,14 @@ impl EndpointResolver<'_> {
     }
 }
 
-/// Logs a failed update of the kernel's forwarding entry for `address`. The next lookup of the address
-/// retries the update.
+/// Logs a failed update of the kernel's forwarding entry for `address`. The next lookup of the
+/// address retries the update.
 fn warn<E: std::error::Error + Send + Sync + 'static>(address: Ipv4Addr, result: Result<(), E>) {
     if let Err(error) = result {
-        tracing::warn!(%address, "failed to update the kernel's forwarding entry: {:#}", anyhow!(error));
+        tracing::warn!(
+            %address,
+            "failed to update the kernel's forwarding entry: {:#}",
+            anyhow!(error)
+        );
     }
 }

@@ -1,17 +1,19 @@
 //! Routes all floating IPs to their tasks, and answers ARP for those of this node's tasks.
 //!
-//! **Two nodes never answer for one address.** A node answers only while it owns the task and its lease is valid. After
-//! a node's loss, the task is placed again only when the lease has expired.
+//! **Two nodes never answer for one address.** A node answers only while it owns the task and its
+//! lease is valid. After a node's loss, the task is placed again only when the lease has expired.
 //!
-//! A migration's source answers through the freeze, because a client gives up after three seconds without an answer. The
-//! target has it stop ([`take_over`]) before it asks for the commit, and begins when it unblocks the task.
+//! A migration's source answers through the freeze, because a client gives up after three seconds
+//! without an answer. The target has it stop ([`take_over`]) before it asks for the commit, and
+//! begins when it unblocks the task.
 
 mod hook;
 
-use crate::contact::LeaderContact;
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
-use crate::network::catalog::Catalog;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_model::assignment::{MigrationAssignment, TaskAssignment};
 use dray_model::floating_ip::FloatingIp;
@@ -19,13 +21,14 @@ use dray_model::ids::{InstanceId, MigrationId, NodeName, TaskId};
 use dray_model::migration::Side;
 use dray_proto::internal::YieldFloatingIpRequest;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::contact::LeaderContact;
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+use crate::network::catalog::Catalog;
 
 /// How often a node announces an address that it has gained, in case a broadcast is lost.
 const ANNOUNCEMENTS: u32 = 5;
@@ -49,8 +52,9 @@ pub(crate) struct FloatingIps {
 pub(crate) async fn take_over(machine: &Machine, migration: &MigrationAssignment) -> Result<()> {
     if migration.task.floating_ip.is_some() {
         let mut source = crate::rpc::peer_client(machine, &migration.peer, migration.peer_address)?;
-        let yielded =
-            source.yield_floating_ip(YieldFloatingIpRequest { migration: migration.migration.0 }).await;
+        let yielded = source
+            .yield_floating_ip(YieldFloatingIpRequest { migration: migration.migration.0 })
+            .await;
         yielded.map_err(|status| {
             anyhow!("{} didn't give up the floating IP: {}", migration.peer, status.message())
         })?;
@@ -68,25 +72,37 @@ pub(crate) async fn check_unused(machine: &Machine, task: &TaskAssignment) -> Re
     };
     match machine.network()?.arp_responder(address, network).await?.probe().await? {
         Some(mac) => bail!(
-            "floating IP {address} is in use by the machine with MAC address {mac}; take it out of the IpPool"
+            "floating IP {address} is in use by the machine with MAC address {mac}; take it out \
+             of the IpPool"
         ),
         None => Ok(()),
     }
 }
 
 impl FloatingIps {
-    pub(crate) fn new(machine: &Machine, node: &NodeHandle, contact: &Arc<LeaderContact>) -> FloatingIps {
+    pub(crate) fn new(
+        machine: &Machine,
+        node: &NodeHandle,
+        contact: &Arc<LeaderContact>,
+    ) -> FloatingIps {
         let machine = machine.clone();
         let node = node.clone();
         let contact = contact.clone();
-        FloatingIps { machine, node, contact, acquired: watch::Sender::default(), yielded: Arc::default() }
+        FloatingIps {
+            machine,
+            node,
+            contact,
+            acquired: watch::Sender::default(),
+            yielded: Arc::default(),
+        }
     }
 
     /// The source's side of [`take_over`].
     pub(crate) fn yield_to(&self, target: &NodeName, id: MigrationId) -> Result<()> {
         let (assignment, mut yielded) = (self.node.assignment(), self.yielded.lock());
-        let is_target =
-            |migration: &MigrationAssignment| migration.side == Side::Source && migration.peer == *target;
+        let is_target = |migration: &MigrationAssignment| {
+            migration.side == Side::Source && migration.peer == *target
+        };
         ensure!(
             assignment.migrations.get(&id).is_some_and(is_target),
             "there is no migration {id} to {target}"
@@ -123,8 +139,9 @@ impl FloatingIps {
                 .collect();
             responders.retain(|key, _| local.contains_key(key));
             for key in local.keys() {
-                let respond =
-                    || AbortOnDropHandle::new(tokio::spawn(self.clone().respond(key.0.clone(), key.1)));
+                let respond = || {
+                    AbortOnDropHandle::new(tokio::spawn(self.clone().respond(key.0.clone(), key.1)))
+                };
                 responders.entry(key.clone()).or_insert_with(respond);
             }
             if let Err(error) = self.sync_routes(&catalog, &local, &mut routes).await {
@@ -140,8 +157,9 @@ impl FloatingIps {
         }
     }
 
-    /// Routes an address only once its task has passed [`check_unused`], so that a pool that contains a router's
-    /// address doesn't cut the nodes off. `applied` is `None` while the kernel's routes are unknown.
+    /// Routes an address only once its task has passed [`check_unused`], so that a pool that
+    /// contains a router's address doesn't cut the nodes off. `applied` is `None` while the
+    /// kernel's routes are unknown.
     async fn sync_routes(
         &self,
         catalog: &Catalog,
@@ -194,11 +212,16 @@ impl FloatingIps {
             let is_unblocked = network.is_unblocked(&id.to_string()).await? == Some(true);
             // Nothing is awaited between these checks and the answer.
             let (assignment, yielded) = (self.node.assignment(), self.yielded.lock());
-            let latest = assignment.migrations.values().rfind(|migration| migration.task.task == id.task);
-            let is_leaving = latest
-                .is_some_and(|latest| latest.side == Side::Source && !yielded.contains(&latest.migration));
+            let latest =
+                assignment.migrations.values().rfind(|migration| migration.task.task == id.task);
+            let is_leaving = latest.is_some_and(|latest| {
+                latest.side == Side::Source && !yielded.contains(&latest.migration)
+            });
             has_served = is_unblocked || (has_served && is_leaving);
-            match (has_served && self.node.task(id).is_ok_and(|task| self.has_lease(&task)), requester) {
+            match (
+                has_served && self.node.task(id).is_ok_and(|task| self.has_lease(&task)),
+                requester,
+            ) {
                 (false, _) => announced = 0,
                 (true, Some(requester)) => responder.reply(requester)?,
                 (true, None) if announced < ANNOUNCEMENTS => {

@@ -1,4 +1,5 @@
-//! Programs the kernel with the cluster's network policy: firewall rules, service IPs and published ports.
+//! Programs the kernel with the cluster's network policy: firewall rules, service IPs and published
+//! ports.
 //!
 //! ```text
 //! assignment, catalog --rules--> the node's firewall --> the instances whose network may now be connected
@@ -8,10 +9,12 @@
 mod connections;
 mod rules;
 
-use crate::handle::NodeHandle;
-use crate::machine::{Encryption, Machine};
-use crate::network::catalog::Catalog;
-use crate::network::deregistration::Deregistration;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog;
@@ -19,19 +22,20 @@ use dray_model::ids::{InstanceId, TaskId};
 use dray_model::peer::Peer;
 use dray_network::{FirewallRules, ServiceTable};
 use dray_runtime::CgroupVersion;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::handle::NodeHandle;
+use crate::machine::{Encryption, Machine};
+use crate::network::catalog::Catalog;
+use crate::network::deregistration::Deregistration;
 
 /// How long a starting container waits for the firewall rules to include it.
 const FIREWALL_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks that nobody has changed Dray's interfaces, routing rules and firewall.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long the rules of a task that has migrated away may stay. A reload takes 20 ms of CPU time, and a drain would need one per task.
+/// How long the rules of a task that has migrated away may stay. A reload takes 20 ms of CPU time,
+/// and a drain would need one per task.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 /// How long a starting task waits to appear in the cluster-wide catalog of tasks. It then waits
 /// [`CATALOG_PROPAGATION_DELAY`] for the other nodes.
@@ -61,7 +65,10 @@ impl AppliedState {
     fn is_reload_due(&mut self, wanted: &FirewallRules, now: Instant) -> bool {
         let is_current = self.rules.as_ref() == Some(wanted);
         let can_wait = !is_current
-            && self.rules.as_ref().is_some_and(|rules| rules::only_removes(rules, wanted, &self.migrated));
+            && self
+                .rules
+                .as_ref()
+                .is_some_and(|rules| rules::only_removes(rules, wanted, &self.migrated));
         self.reload_at =
             Some(self.reload_at.unwrap_or(now + REMOVAL_DELAY)).filter(|at| can_wait && *at > now);
         if self.reload_at.is_none() {
@@ -71,8 +78,8 @@ impl AppliedState {
     }
 }
 
-/// Keeps the kernel's network policy in sync, and signals when a container may be connected or stopped. Cheap
-/// to clone.
+/// Keeps the kernel's network policy in sync, and signals when a container may be connected or
+/// stopped. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct PolicyEnforcer {
     catalog: Catalog,
@@ -89,23 +96,31 @@ impl PolicyEnforcer {
         }
     }
 
-    /// Waits until the firewall rules cover a task instance. If the firewall is unavailable, fails for tasks
-    /// that have a network policy.
-    pub(crate) async fn wait_for_firewall(&self, id: &InstanceId, task: &TaskAssignment) -> Result<()> {
+    /// Waits until the firewall rules cover a task instance. If the firewall is unavailable, fails
+    /// for tasks that have a network policy.
+    pub(crate) async fn wait_for_firewall(
+        &self,
+        id: &InstanceId,
+        task: &TaskAssignment,
+    ) -> Result<()> {
         let neighbors = Peer::Namespace(id.task.namespace().into());
-        let is_isolated = task.network.allow_from.as_ref().is_some_and(|peers| peers.contains(&neighbors));
+        let is_isolated =
+            task.network.allow_from.as_ref().is_some_and(|peers| peers.contains(&neighbors));
         if is_isolated || !task.network.host_aliases.is_empty() {
             self.wait_for_catalog(&id.task).await;
         }
         let mut guarded = self.firewall.subscribe();
         let name = id.to_string();
-        let knows = |guarded: &FirewallStatus| guarded.failure.is_some() || guarded.instances.contains(&name);
+        let knows = |guarded: &FirewallStatus| {
+            guarded.failure.is_some() || guarded.instances.contains(&name)
+        };
         let found = timeout(FIREWALL_READY_TIMEOUT, guarded.wait_for(knows)).await;
         let found = found.context("timed out waiting for the node's firewall")??;
         match &found.failure {
             Some(failure) if task.network.needs_firewall() => {
                 bail!(
-                    "the task's network policy requires a firewall, which is unavailable on this node: {failure}"
+                    "the task's network policy requires a firewall, which is unavailable on this \
+                     node: {failure}"
                 )
             }
             _ => Ok(()),
@@ -113,19 +128,20 @@ impl PolicyEnforcer {
     }
 
     /// Waits for a new task to appear in the catalog of tasks that every node receives. A task with
-    /// `hostAliases`, or in an isolated namespace, may connect to other workloads right at startup, so this node must know their names, and
-    /// the firewalls of their nodes must admit the task.
+    /// `hostAliases`, or in an isolated namespace, may connect to other workloads right at startup,
+    /// so this node must know their names, and the firewalls of their nodes must admit the task.
     async fn wait_for_catalog(&self, task: &TaskId) {
         let has_task = |service: &catalog::Service| service.tasks.contains_key(&task.slot);
-        let is_known =
-            |catalog: &Arc<catalog::Catalog>| catalog.services.get(&task.workload).is_some_and(has_task);
+        let is_known = |catalog: &Arc<catalog::Catalog>| {
+            catalog.services.get(&task.workload).is_some_and(has_task)
+        };
         // Ignore a timeout: the catalog isn't updated while no scheduler is reachable.
         let _ = timeout(CATALOG_TIMEOUT, self.catalog.watch().wait_for(is_known)).await;
         sleep(CATALOG_PROPAGATION_DELAY).await;
     }
 
-    /// Keeps the kernel's firewall, service IPs and published ports in sync with the node's assignment and
-    /// the workload catalog, for the lifetime of the agent.
+    /// Keeps the kernel's firewall, service IPs and published ports in sync with the node's
+    /// assignment and the workload catalog, for the lifetime of the agent.
     pub(crate) async fn run(self, machine: Machine, node: NodeHandle) -> Result<()> {
         let mut assignment = node.watch_assignment();
         let mut known = self.catalog.watch();
@@ -193,7 +209,8 @@ impl PolicyEnforcer {
         let rules = applied.ok();
         if let Some(failure) = &failure {
             tracing::error!(
-                "failed to install firewall rules, so this node's containers are not isolated from each other: {failure}"
+                "failed to install firewall rules, so this node's containers are not isolated \
+                 from each other: {failure}"
             );
         }
         let instances = rules.iter().flat_map(|rules| rules.instances.keys().cloned()).collect();
@@ -207,22 +224,25 @@ async fn repair_host(machine: &Machine, applied: &mut AppliedState) -> Result<()
     let Ok(network) = machine.network() else { return Ok(()) };
     match network.repair().await {
         Ok(true) => {}
-        Ok(false) => anyhow::bail!("one of Dray's network interfaces was deleted; the agent must restart"),
+        Ok(false) => {
+            anyhow::bail!("one of Dray's network interfaces was deleted; the agent must restart")
+        }
         Err(error) => tracing::error!("failed to repair the node's network: {:#}", anyhow!(error)),
     }
 
     let is_current = machine.blocking(|machine| Ok(machine.network()?.check_firewall()?)).await;
     if applied.rules.is_some() && !is_current.unwrap_or(false) {
         tracing::warn!(
-            "reloading the firewall: its nftables tables `dray` were deleted externally, or `ip_forward` has changed"
+            "reloading the firewall: its nftables tables `dray` were deleted externally, or \
+             `ip_forward` has changed"
         );
         applied.rules = None;
     }
     Ok(())
 }
 
-/// Updates the WireGuard peers if this node uses encryption, and logs nodes that are unreachable because
-/// their `encryption` setting differs.
+/// Updates the WireGuard peers if this node uses encryption, and logs nodes that are unreachable
+/// because their `encryption` setting differs.
 async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) -> Result<()> {
     let own = machine.config.underlay_ip;
     let encrypts = machine.config.encryption == Encryption::Wireguard;
@@ -230,8 +250,8 @@ async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) -> Resul
     let others = catalog.nodes.keys().filter(|underlay| **underlay != own);
     for other in others.filter(|underlay| keys.contains_key(underlay) != encrypts) {
         tracing::error!(
-            "tasks on this node can't reach tasks on the node at {other}, because only one of the two nodes \
-            uses encryption: set `encryption` to the same value on both"
+            "tasks on this node can't reach tasks on the node at {other}, because only one of the \
+             two nodes uses encryption: set `encryption` to the same value on both"
         );
     }
     if encrypts {
@@ -241,7 +261,8 @@ async fn sync_encryption(machine: &Machine, catalog: &catalog::Catalog) -> Resul
     Ok(())
 }
 
-/// Takes a thread, because the catalog's size is up to the tenants, and heartbeats must not wait for it.
+/// Takes a thread, because the catalog's size is up to the tenants, and heartbeats must not wait
+/// for it.
 async fn compute_rules(
     assigned: Arc<Assignment>,
     catalog: Arc<catalog::Catalog>,
@@ -250,8 +271,8 @@ async fn compute_rules(
     Ok(tokio::task::spawn_blocking(move || rules::rules(&assigned, &catalog, &host)).await?)
 }
 
-/// Attaches the BPF programs that translate service IPs to task IPs, seeded from the persisted workload
-/// catalog. Returns `None` if this machine doesn't support them.
+/// Attaches the BPF programs that translate service IPs to task IPs, seeded from the persisted
+/// workload catalog. Returns `None` if this machine doesn't support them.
 fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
     let open = || {
         let cgroup = unified(machine).context("no cgroup2 mount found")?;
@@ -262,8 +283,9 @@ fn open_services(machine: &Machine, catalog: &Catalog) -> Option<ServiceTable> {
         services.attach(&cgroup, spec.services, spec.resolver)?;
         anyhow::Ok(services)
     };
-    let log =
-        |error: &_| tracing::error!("service IPs are unavailable to containers on this node: {error:#}");
+    let log = |error: &_| {
+        tracing::error!("service IPs are unavailable to containers on this node: {error:#}")
+    };
     open().inspect_err(log).ok()
 }
 
@@ -279,7 +301,8 @@ mod tests {
 
     /// Returns rules for instances whose names are the last bytes of their addresses.
     fn with_instances(names: &[u8]) -> FirewallRules {
-        let instances = names.iter().map(|name| (name.to_string(), Ipv4Addr::new(10, 0, 0, *name))).collect();
+        let instances =
+            names.iter().map(|name| (name.to_string(), Ipv4Addr::new(10, 0, 0, *name))).collect();
         FirewallRules { instances, ..FirewallRules::default() }
     }
 
@@ -294,8 +317,14 @@ mod tests {
         };
         assert!(!is_due(with_instances(&[1, 2, 3]), Duration::ZERO));
         assert!(is_due(with_instances(&[1, 4]), Duration::ZERO));
-        assert!(is_due(with_instances(&[2, 3]), Duration::ZERO), "a revoked instance may still be running");
-        assert!(is_due(FirewallRules { allow_node_access: true, ..with_instances(&[1]) }, Duration::ZERO));
+        assert!(
+            is_due(with_instances(&[2, 3]), Duration::ZERO),
+            "a revoked instance may still be running"
+        );
+        assert!(is_due(
+            FirewallRules { allow_node_access: true, ..with_instances(&[1]) },
+            Duration::ZERO
+        ));
         assert!(!is_due(with_instances(&[1, 2]), Duration::ZERO));
         assert!(!is_due(with_instances(&[1]), REMOVAL_DELAY / 2));
         assert!(is_due(with_instances(&[1]), REMOVAL_DELAY));

@@ -1,17 +1,12 @@
 //! Adopts the containers left by a previous agent process.
 //!
-//! Adoption only inspects containers, with two exceptions: it kills sidecars that outlived their main
-//! container, and freezes those that an interrupted pause missed. Half-created instances count as failed, and
-//! are removed or recreated once a leader has sent an assignment.
+//! Adoption only inspects containers, with two exceptions: it kills sidecars that outlived their
+//! main container, and freezes those that an interrupted pause missed. Half-created instances count
+//! as failed, and are removed or recreated once a leader has sent an assignment.
 
-use super::ActionContext;
-use crate::handle::NodeMessage;
-use crate::instance::{active_containers, close_volumes_except, exit_cause, find, instance_of, runtime_id};
-use crate::lifecycle::{exit_info, kill_sidecars, observe_containers, recover_pause, watch, watch_sidecars};
-use crate::machine::Machine;
-use crate::probe::task_health;
-use crate::receive::fetch;
-use crate::send::lift_throttle;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow};
 use dray_agent_core::observed::LocalMigration;
 use dray_agent_core::{Instance, InstanceStage, ObservedState, PauseState};
@@ -21,9 +16,20 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 use dray_runtime::{Adopted, Container, ContainerPhase, RestoreHook, ShimState};
 use futures::future::join_all;
-use std::collections::BTreeSet;
-use std::time::Duration;
 use tokio::time::timeout;
+
+use super::ActionContext;
+use crate::handle::NodeMessage;
+use crate::instance::{
+    active_containers, close_volumes_except, exit_cause, find, instance_of, runtime_id,
+};
+use crate::lifecycle::{
+    exit_info, kill_sidecars, observe_containers, recover_pause, watch, watch_sidecars,
+};
+use crate::machine::Machine;
+use crate::probe::task_health;
+use crate::receive::fetch;
+use crate::send::lift_throttle;
 
 /// Failure message for operations that an agent restart interrupted.
 const AGENT_RESTARTED: &str = "interrupted by a restart of the node agent";
@@ -40,26 +46,36 @@ pub(crate) async fn adopt(parts: &ActionContext, assignment: &Assignment) -> Res
     for name in parts.lifecycle.machine.runtime.list().context("failed to list containers")? {
         match instance_of(name.as_str()) {
             Some(id) => ids.extend([id]),
-            None => tracing::warn!("ignoring container {name}: its name is not a valid instance ID"),
+            None => {
+                tracing::warn!("ignoring container {name}: its name is not a valid instance ID")
+            }
         }
     }
     let instances = join_all(ids.iter().map(|id| inspect(parts, id, assignment))).await;
     let observed = ObservedState { instances: ids.iter().cloned().zip(instances).collect() };
     sweep_links(&parts.lifecycle.machine, &observed).await;
     let known = assignment.volumes.keys().cloned().collect();
-    if let Err(error) =
-        parts.lifecycle.machine.blocking(move |machine| close_volumes_except(machine, &ids, &known)).await
+    if let Err(error) = parts
+        .lifecycle
+        .machine
+        .blocking(move |machine| close_volumes_except(machine, &ids, &known))
+        .await
     {
         tracing::warn!("failed to release the volumes of removed containers: {error:#}");
     }
     Ok(observed)
 }
 
-/// Determines a task instance's state from its containers' shims. If that is inconclusive, the agent's main
-/// loop is notified later to inspect it again.
-pub(crate) async fn inspect(parts: &ActionContext, id: &InstanceId, assignment: &Assignment) -> Instance {
+/// Determines a task instance's state from its containers' shims. If that is inconclusive, the
+/// agent's main loop is notified later to inspect it again.
+pub(crate) async fn inspect(
+    parts: &ActionContext,
+    id: &InstanceId,
+    assignment: &Assignment,
+) -> Instance {
     let machine = &parts.lifecycle.machine;
-    let found = async { anyhow::Ok((find(machine, id).await?, sidecar_states(machine, id).await?)) };
+    let found =
+        async { anyhow::Ok((find(machine, id).await?, sidecar_states(machine, id).await?)) };
     let mut instance = match timeout(SHIM_REPLY_TIMEOUT, found).await {
         Ok(Ok((Adopted::Live(container, state), others))) => {
             live(parts, id, &container, &merge_states(*state, &others), assignment)
@@ -85,8 +101,8 @@ pub(crate) async fn inspect(parts: &ActionContext, id: &InstanceId, assignment: 
     instance
 }
 
-/// The states of a task's unfinished sidecars and init containers. An entry is `None` if the container's shim
-/// has exited.
+/// The states of a task's unfinished sidecars and init containers. An entry is `None` if the
+/// container's shim has exited.
 async fn sidecar_states(machine: &Machine, id: &InstanceId) -> Result<Vec<Option<ShimState>>> {
     let mut states = Vec::new();
     for member in active_containers(machine, id)?.iter().skip(1) {
@@ -116,8 +132,8 @@ fn merge_states(mut main: ShimState, sidecars: &[Option<ShimState>]) -> ShimStat
     main
 }
 
-/// Marks a task instance's state as unknown and schedules another inspection. No action may be taken on the
-/// instance until then.
+/// Marks a task instance's state as unknown and schedules another inspection. No action may be
+/// taken on the instance until then.
 fn unknown(parts: &ActionContext, id: &InstanceId) -> Instance {
     let lifecycle = parts.lifecycle.clone();
     let id = id.clone();
@@ -138,14 +154,16 @@ fn live(
     assignment: &Assignment,
 ) -> Instance {
     if state.phase == ContainerPhase::Restoring && state.held.is_none() {
-        // CRIU continues without the agent. Soon it will either wait in its last hook, or the container will
-        // be running.
+        // CRIU continues without the agent. Soon it will either wait in its last hook, or the
+        // container will be running.
         return unknown(parts, id);
     }
-    let is_started = state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore);
+    let is_started =
+        state.phase == ContainerPhase::Running || state.held == Some(RestoreHook::PostRestore);
     let mut watched = if is_started { watch_sidecars(&parts.lifecycle, id) } else { Ok(()) };
     if state.phase != ContainerPhase::Exited {
-        watched = watched.and_then(|()| watch(parts.lifecycle.clone(), id.clone(), container).map(drop));
+        watched =
+            watched.and_then(|()| watch(parts.lifecycle.clone(), id.clone(), container).map(drop));
     }
     if let Err(error) = watched {
         tracing::warn!(instance = %id, "{error:#}");
@@ -161,8 +179,8 @@ fn live(
         ContainerPhase::Running if recover_pause(&parts.lifecycle.machine, id, state.paused) => {
             Instance { pause: PauseState::On, ..Instance::new(InstanceStage::Running, unix_ms()) }
         }
-        // The container was frozen for a migration or checkpoint. The leader's next assignment decides
-        // whether it is thawed.
+        // The container was frozen for a migration or checkpoint. The leader's next assignment
+        // decides whether it is thawed.
         ContainerPhase::Running if state.paused => Instance::new(InstanceStage::Frozen, unix_ms()),
         ContainerPhase::Running => {
             Instance::new(InstanceStage::Running, state.started_at_ms.unwrap_or_else(unix_ms))
@@ -186,11 +204,18 @@ fn live(
 }
 
 /// The observed state of a task instance that was migrating to this node when the agent restarted.
-fn target(stage: InstanceStage, id: &InstanceId, assignment: &Assignment, failure: Option<&str>) -> Instance {
+fn target(
+    stage: InstanceStage,
+    id: &InstanceId,
+    assignment: &Assignment,
+    failure: Option<&str>,
+) -> Instance {
     let mut instance = Instance::new(stage, unix_ms());
-    let migration = assignment.migrations.values().find(|m| m.side == Side::Target && m.task.task == id.task);
+    let migration =
+        assignment.migrations.values().find(|m| m.side == Side::Target && m.task.task == id.task);
     let failure = failure.map(Into::into);
-    instance.migration = migration.map(|m| LocalMigration { failure, ..LocalMigration::new(m.migration) });
+    instance.migration =
+        migration.map(|m| LocalMigration { failure, ..LocalMigration::new(m.migration) });
     instance
 }
 
@@ -213,11 +238,18 @@ fn failed(message: String) -> Instance {
 /// Deletes the veth interfaces of task instances that no longer exist.
 async fn sweep_links(machine: &Machine, observed: &ObservedState) {
     let Ok(network) = machine.network() else { return };
-    let known: BTreeSet<String> = observed.instances.keys().map(|id| runtime_id(id).to_string()).collect();
+    let known: BTreeSet<String> =
+        observed.instances.keys().map(|id| runtime_id(id).to_string()).collect();
     let ends = network.host_ends().await.unwrap_or_default();
-    for end in ends.iter().filter(|end| end.instance.as_ref().is_none_or(|name| !known.contains(name))) {
+    for end in
+        ends.iter().filter(|end| end.instance.as_ref().is_none_or(|name| !known.contains(name)))
+    {
         if let Err(error) = network.delete_host_end(end).await {
-            tracing::warn!(link = end.link, "failed to delete stale veth link: {:#}", anyhow!(error));
+            tracing::warn!(
+                link = end.link,
+                "failed to delete stale veth link: {:#}",
+                anyhow!(error)
+            );
         }
     }
 }

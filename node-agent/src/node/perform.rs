@@ -1,22 +1,24 @@
-//! Performs one reconciler action (such as start, stop or send) on one task instance, and reports the outcome
-//! to the node actor (the agent's main loop).
+//! Performs one reconciler action (such as start, stop or send) on one task instance, and reports
+//! the outcome to the node actor (the agent's main loop).
 //!
-//! Actions are idempotent and can be repeated after a crash, because each step first checks the current
-//! state.
+//! Actions are idempotent and can be repeated after a crash, because each step first checks the
+//! current state.
 
-use crate::lifecycle::{self, Lifecycle};
-use crate::probe::{self, ProbeLocks};
-use crate::receive::{self, MigrationTarget};
-use crate::send::{self, MigrationSource};
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow};
 use dray_agent_core::{InstanceAction, InstanceEvent};
 use dray_migration::restore::TcpRestoreMode;
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_runtime::trim_heap;
-use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
+
+use crate::lifecycle::{self, Lifecycle};
+use crate::probe::{self, ProbeLocks};
+use crate::receive::{self, MigrationTarget};
+use crate::send::{self, MigrationSource};
 
 /// The agent components that perform reconciler actions. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -24,8 +26,8 @@ pub(crate) struct ActionContext {
     pub(crate) source: MigrationSource,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) target: MigrationTarget,
-    /// Locks that keep health probes from running while a container is migrated, checkpointed or being
-    /// paused.
+    /// Locks that keep health probes from running while a container is migrated, checkpointed or
+    /// being paused.
     pub(crate) probe_locks: ProbeLocks,
 }
 
@@ -49,8 +51,8 @@ pub(crate) fn name(action: &InstanceAction) -> &'static str {
     }
 }
 
-/// Performs a reconciler action on a task instance and reports the outcome to the node actor (the agent's
-/// main loop).
+/// Performs a reconciler action on a task instance and reports the outcome to the node actor (the
+/// agent's main loop).
 pub(crate) async fn perform(
     parts: ActionContext,
     id: InstanceId,
@@ -71,13 +73,25 @@ pub(crate) async fn perform(
             Some(InstanceEvent::SidecarHandled)
         }
         InstanceAction::StartSidecar(task, name) => {
-            cancel.run_until_cancelled(lifecycle::restart_sidecar(&parts.lifecycle, &id, &task, &name)).await;
+            cancel
+                .run_until_cancelled(lifecycle::restart_sidecar(
+                    &parts.lifecycle,
+                    &id,
+                    &task,
+                    &name,
+                ))
+                .await;
             Some(InstanceEvent::SidecarHandled)
         }
         InstanceAction::Prepare(migration) => {
-            let prepare = lifecycle::prepare(&parts.lifecycle, &id, &migration.task, TcpRestoreMode::Keep);
+            let prepare =
+                lifecycle::prepare(&parts.lifecycle, &id, &migration.task, TcpRestoreMode::Keep);
             let broken = |error| InstanceEvent::Broken { message: format!("{error:#}") };
-            Some(cancellable(&cancel, prepare).await.map_or_else(broken, |()| InstanceEvent::Prepared))
+            Some(
+                cancellable(&cancel, prepare)
+                    .await
+                    .map_or_else(broken, |()| InstanceEvent::Prepared),
+            )
         }
         InstanceAction::Send(migration) => {
             let _guard = parts.probe_locks.lock(&id).await;
@@ -96,7 +110,9 @@ pub(crate) async fn perform(
         InstanceAction::Thaw => Some(send::thaw(&parts.source, &id).await),
         InstanceAction::Remove => Some(lifecycle::remove(&parts.lifecycle, &id).await),
         // The shim reports the container's exit.
-        InstanceAction::Stop { signal, grace } => lifecycle::stop(&parts.lifecycle, &id, signal, grace).await,
+        InstanceAction::Stop { signal, grace } => {
+            lifecycle::stop(&parts.lifecycle, &id, signal, grace).await
+        }
         InstanceAction::Retain => {
             send::retain_frozen(&parts.source, &id).await;
             None
@@ -114,7 +130,8 @@ pub(crate) async fn perform(
     }
 }
 
-/// Returns the memory that transfers have freed to the kernel, once for all that end at about the same time.
+/// Returns the memory that transfers have freed to the kernel, once for all that end at about the
+/// same time.
 async fn trim_heap_soon() {
     const DELAY: Duration = Duration::from_secs(1);
     static WAITING: Semaphore = Semaphore::const_new(1);
@@ -125,8 +142,8 @@ async fn trim_heap_soon() {
     }
 }
 
-/// Starts a task from its container images, or restores it from a checkpoint. The task's exit is not reported
-/// until `start_reported` fires.
+/// Starts a task from its container images, or restores it from a checkpoint. The task's exit is
+/// not reported until `start_reported` fires.
 async fn start(
     parts: &ActionContext,
     id: &InstanceId,
@@ -136,20 +153,25 @@ async fn start(
     let Some(checkpoint) = &task.restore else {
         return lifecycle::start(&parts.lifecycle, id, task, start_reported).await;
     };
-    let restored = receive::restore_checkpoint(&parts.target, id, (task, checkpoint), start_reported).await;
+    let restored =
+        receive::restore_checkpoint(&parts.target, id, (task, checkpoint), start_reported).await;
     restored.with_context(|| format!("failed to restore checkpoint {checkpoint}"))
 }
 
-/// Runs `work` until it completes or is cancelled. Whatever cancelled work leaves behind is cleaned up by the
-/// next reconciler action on the task.
-async fn cancellable(cancel: &CancellationToken, work: impl Future<Output = Result<()>>) -> Result<()> {
+/// Runs `work` until it completes or is cancelled. Whatever cancelled work leaves behind is cleaned
+/// up by the next reconciler action on the task.
+async fn cancellable(
+    cancel: &CancellationToken,
+    work: impl Future<Output = Result<()>>,
+) -> Result<()> {
     tokio::select! {
         done = work => done,
         () = cancel.cancelled() => Err(anyhow!("cancelled because the assignment changed")),
     }
 }
 
-/// Starts a task, and reports its health before its start. Returns the event to send if the start failed.
+/// Starts a task, and reports its health before its start. Returns the event to send if the start
+/// failed.
 async fn start_and_report(
     parts: &ActionContext,
     id: &InstanceId,
@@ -164,7 +186,8 @@ async fn start_and_report(
     let health = probe::init_health(&parts.lifecycle.machine, id, task).await;
     parts.lifecycle.node.send_event(id, InstanceEvent::HealthChanged(health)).await;
     parts.lifecycle.node.send_event(id, InstanceEvent::Started).await;
-    // The container's exit may be reported from now on. If the watcher is gone, it has already reported the exit.
+    // The container's exit may be reported from now on. If the watcher is gone, it has already
+    // reported the exit.
     let _ = sender.send(());
     None
 }

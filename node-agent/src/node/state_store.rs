@@ -1,27 +1,30 @@
-//! Persists the assignment that this node has accepted from a leader. The agent writes it before acting on
-//! it.
+//! Persists the assignment that this node has accepted from a leader. The agent writes it before
+//! acting on it.
 //!
-//! A restarted agent uses the persisted assignment to identify its containers before any scheduler responds.
-//! With a valid lease, it authorizes restarting a container, and nothing else. It may also be stale,
-//! because the agent continues if a write fails on a full disk. So irreversible actions wait for an
-//! assignment from a leader, which has a nonzero generation.
+//! A restarted agent uses the persisted assignment to identify its containers before any scheduler
+//! responds. With a valid lease, it authorizes restarting a container, and nothing else. It may
+//! also be stale, because the agent continues if a write fails on a full disk. So irreversible
+//! actions wait for an assignment from a leader, which has a nonzero generation.
 //!
-//! `addressing.json` holds the node's addressing and the schedulers' addresses, and is synced to disk. `assignment.json`
-//! is in the run directory and isn't synced: containers don't survive a reboot anyway, and frozen tasks would
-//! have to wait for the disk. It is copied to `last-assignment.json` shortly afterwards, so that a
-//! rebooted node still knows its cluster and how far the log had advanced, and can tell a restored cluster its tasks.
+//! `addressing.json` holds the node's addressing and the schedulers' addresses, and is synced to
+//! disk. `assignment.json` is in the run directory and isn't synced: containers don't survive a
+//! reboot anyway, and frozen tasks would have to wait for the disk. It is copied to
+//! `last-assignment.json` shortly afterwards, so that a rebooted node still knows its cluster and
+//! how far the log had advanced, and can tell a restored cluster its tasks.
 
-use crate::files::{read_json, write_json, write_json_durably};
-use crate::machine::{Config, NodeAddressing, private_dir};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
 use anyhow::Result;
 use dray_model::LogPosition;
 use dray_model::assignment::Assignment;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::sync::Arc;
+
+use crate::files::{read_json, write_json, write_json_durably};
+use crate::machine::{Config, NodeAddressing, private_dir};
 
 /// On-disk store for the node's cluster membership and its assignment (desired state).
 #[derive(Debug)]
@@ -37,7 +40,8 @@ pub(crate) struct StateStore {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct PersistedState {
     pub(crate) membership: Membership,
-    /// The last assignment (desired state) that the node has accepted from a leader since the machine booted.
+    /// The last assignment (desired state) that the node has accepted from a leader since the
+    /// machine booted.
     pub(crate) assignment: Arc<Assignment>,
 }
 
@@ -92,20 +96,24 @@ impl StateStore {
         self.run_dir.join("assignment.json")
     }
 
-    /// Reads the node's persisted state, or an empty one if there is none. The generation (version) of the
-    /// stored assignment is reset to zero, which marks it as not yet confirmed by a leader.
+    /// Reads the node's persisted state, or an empty one if there is none. The generation (version)
+    /// of the stored assignment is reset to zero, which marks it as not yet confirmed by a leader.
     pub(crate) fn read(&self) -> Result<PersistedState> {
         let MembershipFile { membership, schedulers } =
             read_json(&self.membership_path())?.unwrap_or_default();
-        let accepted = read_json::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
-            // Only a power loss corrupts this file, and no container survives one.
-            tracing::warn!("failed to read the persisted assignment; starting without it: {error:#}");
-            None
-        });
+        let accepted =
+            read_json::<AssignmentFile>(&self.assignment_path()).unwrap_or_else(|error| {
+                // Only a power loss corrupts this file, and no container survives one.
+                tracing::warn!(
+                    "failed to read the persisted assignment; starting without it: {error:#}"
+                );
+                None
+            });
         let accepted = accepted.filter(|accepted| accepted.boot_id == self.boot_id);
-        let assignment = accepted.map_or(Assignment { schedulers, ..Assignment::default() }, |file| {
-            Arc::unwrap_or_clone(file.assignment)
-        });
+        let assignment = accepted
+            .map_or(Assignment { schedulers, ..Assignment::default() }, |file| {
+                Arc::unwrap_or_clone(file.assignment)
+            });
         let synced = read_json::<PositionOnly>(&self.synced_path())?.and_then(|file| file.position);
         let position = LogPosition::latest([synced, assignment.position]);
         Ok(PersistedState {
@@ -124,10 +132,11 @@ impl StateStore {
         read_json(&self.synced_path())
     }
 
-    /// Persists the node's assignment and cluster membership, each in its own file. Each file is replaced
-    /// atomically, and a failure to write one doesn't prevent writing the other.
+    /// Persists the node's assignment and cluster membership, each in its own file. Each file is
+    /// replaced atomically, and a failure to write one doesn't prevent writing the other.
     pub(crate) fn write(&self, state: &PersistedState) -> Result<()> {
-        let accepted = AssignmentFile { boot_id: self.boot_id.clone(), assignment: state.assignment.clone() };
+        let accepted =
+            AssignmentFile { boot_id: self.boot_id.clone(), assignment: state.assignment.clone() };
         let written = write_json(&self.assignment_path(), &accepted);
         let membership = state.membership.clone();
         let schedulers = state.assignment.schedulers.clone();
@@ -146,9 +155,10 @@ impl StateStore {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt as _;
     use std::path::Path;
+
+    use super::*;
 
     fn open_store(dir: &Path) -> StateStore {
         std::fs::create_dir_all(dir.join("run")).unwrap();
@@ -156,8 +166,10 @@ mod tests {
     }
 
     fn sample_state() -> PersistedState {
-        let place =
-            NodeAddressing { cidr: "10.88.0.0/16".parse().unwrap(), overlay_ip: [10, 88, 0, 1].into() };
+        let place = NodeAddressing {
+            cidr: "10.88.0.0/16".parse().unwrap(),
+            overlay_ip: [10, 88, 0, 1].into(),
+        };
         let membership = Membership { place: Some(place) };
         PersistedState {
             membership,
@@ -170,7 +182,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(open_store(dir.path()).read().unwrap(), PersistedState::default());
         open_store(dir.path()).write(&sample_state()).unwrap();
-        let assignment = Assignment { generation: 0, ..Assignment::clone(&sample_state().assignment) };
+        let assignment =
+            Assignment { generation: 0, ..Assignment::clone(&sample_state().assignment) };
         assert_eq!(
             open_store(dir.path()).read().unwrap(),
             PersistedState { assignment: assignment.into(), ..sample_state() }
@@ -201,7 +214,10 @@ mod tests {
         let found = open_store(dir.path());
         std::fs::remove_dir_all(dir.path().join("run")).unwrap();
         assert!(found.write(&sample_state()).is_err());
-        assert_eq!(found.read().unwrap(), PersistedState { assignment: Arc::default(), ..sample_state() });
+        assert_eq!(
+            found.read().unwrap(),
+            PersistedState { assignment: Arc::default(), ..sample_state() }
+        );
     }
 
     #[test]
@@ -219,7 +235,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         open_store(dir.path()).write(&sample_state()).unwrap();
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };
-        assert_eq!(rebooted.read().unwrap(), PersistedState { assignment: Arc::default(), ..sample_state() });
+        assert_eq!(
+            rebooted.read().unwrap(),
+            PersistedState { assignment: Arc::default(), ..sample_state() }
+        );
         std::fs::write(rebooted.assignment_path(), b"{\"boot_id\":").unwrap();
         assert_eq!(rebooted.read().unwrap().membership, sample_state().membership);
     }
@@ -227,14 +246,19 @@ mod tests {
     #[test]
     fn log_position_survives_reboot() {
         let dir = tempfile::tempdir().unwrap();
-        let at =
-            |index| LogPosition { cluster: dray_model::ClusterId(1), generation: 1, leadership: 2, index };
+        let at = |index| LogPosition {
+            cluster: dray_model::ClusterId(1),
+            generation: 1,
+            leadership: 2,
+            index,
+        };
         let assignment =
             Assignment { position: Some(at(9)), ..Assignment::clone(&sample_state().assignment) };
         open_store(dir.path())
             .write(&PersistedState { assignment: assignment.into(), ..sample_state() })
             .unwrap();
-        let synced = Assignment { position: Some(at(7)), ..Assignment::clone(&sample_state().assignment) };
+        let synced =
+            Assignment { position: Some(at(7)), ..Assignment::clone(&sample_state().assignment) };
         open_store(dir.path()).write_synced(&synced).unwrap();
         assert_eq!(open_store(dir.path()).read().unwrap().assignment.position, Some(at(9)));
         let rebooted = StateStore { boot_id: "another".into(), ..open_store(dir.path()) };

@@ -1,27 +1,30 @@
 //! Runs a single HTTP, TCP, exec or gRPC health check and describes any failure.
 
-use super::failure::failure;
-use super::locks::ProbeGuard;
-use super::{command, http};
-use crate::instance::InstanceContainer;
-use crate::machine::Machine;
-use dray_agent_core::health::ProbeFailure;
-use dray_model::health::ProbeCheck;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
+
+use dray_agent_core::health::ProbeFailure;
+use dray_model::health::ProbeCheck;
 use tokio::net::TcpStream;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// Whether a container is frozen and so can't respond to probes. Returns false if the state can't be read.
+use super::failure::failure;
+use super::locks::ProbeGuard;
+use super::{command, http};
+use crate::instance::InstanceContainer;
+use crate::machine::Machine;
+
+/// Whether a container is frozen and so can't respond to probes. Returns false if the state can't
+/// be read.
 pub(super) fn is_frozen(machine: &Machine, id: &InstanceContainer) -> bool {
     machine.cgroup(id).is_frozen().unwrap_or_default()
 }
 
-/// Runs one health check. Dropping the future aborts the check. The probe lock `guard`, which holds off
-/// migrations, is released only after the check is fully cleaned up.
+/// Runs one health check. Dropping the future aborts the check. The probe lock `guard`, which holds
+/// off migrations, is released only after the check is fully cleaned up.
 pub(super) async fn run_check(
     machine: &Machine,
     (id, ip): (&InstanceContainer, Ipv4Addr),
@@ -49,10 +52,12 @@ pub(super) async fn check_grpc(address: SocketAddr, service: &str) -> Result<(),
     let port = address.port();
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let channel = endpoint.map_err(|error| failure(error.to_string()))?.connect().await;
-    let channel = channel.map_err(|_| failure(format!("failed to open a gRPC connection to :{port}")))?;
+    let channel =
+        channel.map_err(|_| failure(format!("failed to open a gRPC connection to :{port}")))?;
     let request = HealthCheckRequest { service: service.to_owned() };
     let answer = HealthClient::new(channel).check(request).await;
-    let answer = answer.map_err(|status| failure(format!("gRPC {:?} from :{port}", status.code())))?;
+    let answer =
+        answer.map_err(|status| failure(format!("gRPC {:?} from :{port}", status.code())))?;
     match answer.into_inner().status() {
         ServingStatus::Serving => Ok(()),
         other => Err(failure(format!("{} from :{port}", other.as_str_name()))),
@@ -63,7 +68,9 @@ pub(super) async fn check_grpc(address: SocketAddr, service: &str) -> Result<(),
 pub(super) fn timed_out(check: &ProbeCheck, within: Duration) -> ProbeFailure {
     let within = humantime::format_duration(within);
     failure(match check {
-        ProbeCheck::Http { port, path, .. } => format!("request to :{port}{path} timed out after {within}"),
+        ProbeCheck::Http { port, path, .. } => {
+            format!("request to :{port}{path} timed out after {within}")
+        }
         ProbeCheck::Tcp { port } | ProbeCheck::Grpc { port, service: _ } => {
             format!("request to :{port} timed out after {within}")
         }

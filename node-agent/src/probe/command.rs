@@ -1,26 +1,29 @@
-//! Exec probes: runs a command in a container, with the user and environment of the container's main process.
+//! Exec probes: runs a command in a container, with the user and environment of the container's
+//! main process.
 
-use super::failure::failure;
-use super::locks::ProbeGuard;
-use crate::instance::{InstanceContainer, live};
-use crate::machine::Machine;
+use std::fs::File;
+use std::io::Read;
+use std::os::fd::{AsFd, OwnedFd};
+
 use anyhow::{Result, anyhow};
 use dray_agent_core::health::ProbeFailure;
 use dray_runtime::{Exec, ExecExit, ExecRequest, ExecStdio};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{Shutdown, shutdown};
-use std::fs::File;
-use std::io::Read;
-use std::os::fd::{AsFd, OwnedFd};
 use tokio::sync::oneshot;
+
+use super::failure::failure;
+use super::locks::ProbeGuard;
+use crate::instance::{InstanceContainer, live};
+use crate::machine::Machine;
 
 /// Maximum number of bytes kept from an exec probe's output.
 const MAX_OUTPUT_BYTES: usize = 200;
 /// Maximum number of characters of a command name shown in messages.
 const MAX_DISPLAY_CHARS: usize = 60;
 
-/// Runs an exec probe, which succeeds on exit code 0. Dropping the future kills the command. The probe lock
-/// `guard`, which holds off migrations, is released only after the command has exited.
+/// Runs an exec probe, which succeeds on exit code 0. Dropping the future kills the command. The
+/// probe lock `guard`, which holds off migrations, is released only after the command has exited.
 pub(super) async fn run(
     machine: &Machine,
     id: &InstanceContainer,
@@ -38,7 +41,8 @@ pub(super) async fn run(
     let not_run = |error| failure(format!("failed to run {}: {error:#}", display_name(command)));
     let (exec, _line, guard) = begun.await.map_err(not_run)?;
 
-    // A command may hang for its whole timeout, so it must not take one of the threads that all tasks share.
+    // A command may hang for its whole timeout, so it must not take one of the threads that all
+    // tasks share.
     let (sender, ended) = oneshot::channel();
     let waiting = std::thread::Builder::new().name("probe".into()).spawn(move || {
         let ended = wait_with_output(exec);
@@ -48,7 +52,8 @@ pub(super) async fn run(
     });
     waiting.map_err(|error| not_run(error.into()))?;
 
-    let (exit, output) = ended.await.unwrap_or_else(|panicked| Err(panicked.into())).map_err(not_run)?;
+    let (exit, output) =
+        ended.await.unwrap_or_else(|panicked| Err(panicked.into())).map_err(not_run)?;
     match exit.code {
         0 => Ok(()),
         code => Err(ProbeFailure {
@@ -58,7 +63,8 @@ pub(super) async fn run(
     }
 }
 
-/// The socket to the helper process that runs an exec probe's command. Dropping it kills the command.
+/// The socket to the helper process that runs an exec probe's command. Dropping it kills the
+/// command.
 struct KillOnDrop(OwnedFd);
 
 impl Drop for KillOnDrop {
@@ -68,8 +74,8 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Waits for a command to exit, and returns its status and first line of output. Doesn't wait for background
-/// processes that it leaves behind.
+/// Waits for a command to exit, and returns its status and first line of output. Doesn't wait for
+/// background processes that it leaves behind.
 fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
     let Some(ExecStdio::Pipes { stdin, stdout, stderr }) = exec.take_stdio() else {
         return Err(anyhow!("exec session has no stdio pipes"));
@@ -95,8 +101,8 @@ fn wait_with_output(mut exec: Exec) -> Result<(ExecExit, String)> {
     }
 }
 
-/// Reads a probe command's available output into `captured`, up to [`MAX_OUTPUT_BYTES`]. Returns false at end
-/// of file.
+/// Reads a probe command's available output into `captured`, up to [`MAX_OUTPUT_BYTES`]. Returns
+/// false at end of file.
 fn read_output(output: &mut File, captured: &mut Vec<u8>) -> bool {
     let mut buffer = [0; 4096];
     let count = output.read(&mut buffer).unwrap_or_default();
@@ -110,10 +116,11 @@ fn first_line(output: &[u8]) -> String {
     text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default().to_owned()
 }
 
-/// Formats a command for messages. Only the executable is shown, because arguments and scripts often contain
-/// passwords.
+/// Formats a command for messages. Only the executable is shown, because arguments and scripts
+/// often contain passwords.
 pub(super) fn display_name(command: &[String]) -> String {
-    let line = command.first().and_then(|program| program.split_whitespace().next()).unwrap_or_default();
+    let line =
+        command.first().and_then(|program| program.split_whitespace().next()).unwrap_or_default();
     match line.char_indices().nth(MAX_DISPLAY_CHARS) {
         Some((end, _)) => format!("`{}...`", &line[..end]),
         None => format!("`{line}`"),
@@ -126,7 +133,8 @@ mod tests {
 
     #[test]
     fn display_name_omits_arguments() {
-        let reply = |reply: &[&str]| reply.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        let reply =
+            |reply: &[&str]| reply.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
         assert_eq!(display_name(&reply(&["redis-cli", "-a", "password", "ping"])), "`redis-cli`");
         assert_eq!(display_name(&reply(&["/bin/sh", "-c", "PASSWORD=x psql"])), "`/bin/sh`");
         assert_eq!(display_name(&reply(&[&"é".repeat(61)])), format!("`{}...`", "é".repeat(60)));

@@ -1,23 +1,26 @@
-//! Lifecycle hooks: `postStart` and `preStop`. A hook runs at least once: an agent restart or a migration
-//! interrupts it, and it then starts again.
+//! Lifecycle hooks: `postStart` and `preStop`. A hook runs at least once: an agent restart or a
+//! migration interrupts it, and it then starts again.
+
+use std::time::Duration;
+
+use dray_agent_core::health::ProbeFailure;
+use dray_model::assignment::TaskAssignment;
+use dray_model::health::{Hook, ProbeCheck};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::check;
 use super::locks::ProbeLocks;
 use crate::handle::NodeHandle;
 use crate::instance::InstanceContainer;
 use crate::machine::Machine;
-use dray_agent_core::health::ProbeFailure;
-use dray_model::assignment::TaskAssignment;
-use dray_model::health::{Hook, ProbeCheck};
-use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
 
 const POST_START_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long an HTTP `postStart` hook waits for the container to listen, and how often it tries.
 const LISTEN_TIMEOUT: Duration = Duration::from_mins(1);
 const LISTEN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Runs a container's `postStart` hook. `own` is the task with its template reduced to this one container.
+/// Runs a container's `postStart` hook. `own` is the task with its template reduced to this one
+/// container.
 pub(super) async fn run_post_start(
     machine: &Machine,
     locks: &ProbeLocks,
@@ -33,8 +36,8 @@ pub(super) async fn run_post_start(
     run(machine, locks, (member, own), hook, POST_START_TIMEOUT).await
 }
 
-/// Runs a running container's `preStop` hook, if it has one, for at most the grace period. A failure becomes an
-/// event, and doesn't keep the container from being stopped.
+/// Runs a running container's `preStop` hook, if it has one, for at most the grace period. A
+/// failure becomes an event, and doesn't keep the container from being stopped.
 pub(crate) async fn run_pre_stop(
     machine: &Machine,
     node: &NodeHandle,
@@ -70,7 +73,8 @@ async fn run(
         }
         Hook::Action(action) => {
             let guard = locks.lock(&member.instance).await;
-            let ran = timeout(limit, check::run_check(machine, (member, own.ip), action, guard)).await;
+            let ran =
+                timeout(limit, check::run_check(machine, (member, own.ip), action, guard)).await;
             ran.unwrap_or_else(|_| Err(check::timed_out(action, limit)))
         }
     }

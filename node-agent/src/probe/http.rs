@@ -1,16 +1,18 @@
 //! HTTP health probes.
 
-use super::failure::failure;
-use super::tls;
+use std::collections::BTreeMap;
+use std::pin::pin;
+
 use dray_agent_core::health::ProbeFailure;
 use dray_model::health::Scheme;
 use hyper::client::conn::http1::handshake;
 use hyper::{Request, Response, body::Incoming};
 use hyper_util::rt::TokioIo;
-use std::collections::BTreeMap;
-use std::pin::pin;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+
+use super::failure::failure;
+use super::tls;
 
 /// Sends a GET request. A status from 200 to 399 is a success; redirects are not followed.
 pub(super) async fn get(
@@ -23,8 +25,9 @@ pub(super) async fn get(
     let port = address.port();
     let host = address.to_string();
     let defaults = [("host", host.as_str()), ("user-agent", "dray-probe"), ("connection", "close")];
-    let defaults =
-        defaults.into_iter().filter(|(name, _)| !headers.keys().any(|own| own.eq_ignore_ascii_case(name)));
+    let defaults = defaults
+        .into_iter()
+        .filter(|(name, _)| !headers.keys().any(|own| own.eq_ignore_ascii_case(name)));
     let all = defaults.chain(headers.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     let request = all
         .fold(Request::get(path), |request, (name, value)| request.header(name, value))
@@ -34,10 +37,15 @@ pub(super) async fn get(
         Scheme::Http => send(stream, request).await,
         Scheme::Https => {
             let encrypted = tls::connect(stream, address.ip().into()).await;
-            send(encrypted.map_err(|_| failure(format!("TLS handshake with :{port} failed")))?, request).await
+            send(
+                encrypted.map_err(|_| failure(format!("TLS handshake with :{port} failed")))?,
+                request,
+            )
+            .await
         }
     };
-    let status = answer.map_err(|_| failure(format!("no valid HTTP response from :{port}{path}")))?.status();
+    let status =
+        answer.map_err(|_| failure(format!("no valid HTTP response from :{port}{path}")))?.status();
     if status.is_success() || status.is_redirection() {
         Ok(())
     } else {
@@ -53,7 +61,8 @@ where
     let mut answer = pin!(sender.send_request(request));
     tokio::select! {
         answer = &mut answer => answer,
-        // The connection must be polled for the response to arrive, and may close together with the response.
+        // The connection must be polled for the response to arrive, and may close together with the
+        // response.
         _ended = connection => answer.await,
     }
 }

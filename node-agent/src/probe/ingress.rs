@@ -1,12 +1,14 @@
 //! Asks the ingress what it has loaded, and which certificates it presents.
 
-use super::{check, http, tls};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
 use dray_model::health::Scheme;
 use dray_model::ingress::STATUS_PORT;
 use dray_proto::internal::InspectIngressResponse;
 use rustls::pki_types::ServerName;
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+
+use super::{check, http, tls};
 
 const HTTPS_PORT: u16 = 443;
 
@@ -17,7 +19,13 @@ pub(crate) async fn inspect_ingress(
     hosts: Vec<String>,
 ) -> InspectIngressResponse {
     let status = async {
-        http::get(check::connect(ip, STATUS_PORT).await?, Scheme::Http, status_path, &BTreeMap::new()).await
+        http::get(
+            check::connect(ip, STATUS_PORT).await?,
+            Scheme::Http,
+            status_path,
+            &BTreeMap::new(),
+        )
+        .await
     };
     let mut found = InspectIngressResponse { loaded: status.await.is_ok(), ..Default::default() };
     for host in hosts.into_iter().filter(|_| found.loaded) {

@@ -1,4 +1,5 @@
-//! A semaphore at which namespaces take turns, so that one with many slow probes can't delay those of the others.
+//! A semaphore at which namespaces take turns, so that one with many slow probes can't delay those
+//! of the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

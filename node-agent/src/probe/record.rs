@@ -1,28 +1,30 @@
 //! Stores a container's probe results in a file in its shim's run directory.
 
-use crate::files::{read_json, write_json};
-use crate::instance::{ContainerName, InstanceContainer, list_containers};
-use crate::machine::Machine;
+use std::path::PathBuf;
+use std::time::Duration;
+
 use dray_agent_core::health::{HealthRecord, HealthStatus};
 use dray_agent_core::multi_container::combined_health;
 use dray_model::ids::InstanceId;
-use std::path::PathBuf;
-use std::time::Duration;
+
+use crate::files::{read_json, write_json};
+use crate::instance::{ContainerName, InstanceContainer, list_containers};
+use crate::machine::Machine;
 
 fn path(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.instance_run_dir(id).join("health.json")
 }
 
-/// Writes a container's probe results. If the write fails, a restarted agent assumes that the container is
-/// healthy.
+/// Writes a container's probe results. If the write fails, a restarted agent assumes that the
+/// container is healthy.
 pub(crate) fn save_health(machine: &Machine, id: &impl ContainerName, record: &HealthRecord) {
     if let Err(error) = write_json(&path(machine, id), record) {
         tracing::warn!(instance = %id, "failed to save probe results: {error:#}");
     }
 }
 
-/// Extends the start period of a container's health probes by `by`, the time for which the container was
-/// paused.
+/// Extends the start period of a container's health probes by `by`, the time for which the
+/// container was paused.
 pub(crate) fn extend_start_period(machine: &Machine, id: &InstanceContainer, by: Duration) {
     let Some(mut record) = load_health(machine, id) else { return };
     record.results.since_ms += u64::try_from(by.as_millis()).unwrap_or_default();
@@ -39,8 +41,8 @@ pub(crate) fn task_health(machine: &Machine, id: &InstanceId) -> HealthStatus {
     task_health_with(machine, id, None)
 }
 
-/// A task's health, aggregated over its containers. `known` supplies the status of one container whose probe
-/// results may not have been written to disk.
+/// A task's health, aggregated over its containers. `known` supplies the status of one container
+/// whose probe results may not have been written to disk.
 pub(super) fn task_health_with(
     machine: &Machine,
     id: &InstanceId,
@@ -48,7 +50,9 @@ pub(super) fn task_health_with(
 ) -> HealthStatus {
     let of = |member: &InstanceContainer| match known {
         Some((whose, health_status)) if whose.number == member.number => health_status.clone(),
-        Some(_) | None => load_health(machine, member).map(|record| record.status).unwrap_or_default(),
+        Some(_) | None => {
+            load_health(machine, member).map(|record| record.status).unwrap_or_default()
+        }
     };
     let all = list_containers(machine, id).unwrap_or_else(|_| vec![InstanceContainer::main(id)]);
     let standings = all.iter().filter_map(|member| {

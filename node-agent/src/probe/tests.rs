@@ -1,15 +1,17 @@
 //! Tests of HTTP, TCP and gRPC probes against in-process servers.
 
-use super::check::{check_grpc, connect};
-use super::http;
-use dray_agent_core::health::ProbeFailure;
-use dray_model::health::Scheme;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+
+use dray_agent_core::health::ProbeFailure;
+use dray_model::health::Scheme;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use tokio_stream::wrappers::TcpListenerStream;
+
+use super::check::{check_grpc, connect};
+use super::http;
 
 async fn listen() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -57,7 +59,8 @@ async fn probe_headers_override_defaults() {
     let (listener, address) = listen().await;
     let headers = [("Host".into(), "shop.example".into()), ("X-Probe".into(), "1".into())].into();
     let asking = async {
-        http::get(connect(Ipv4Addr::LOCALHOST, address.port()).await?, Scheme::Http, "/", &headers).await
+        http::get(connect(Ipv4Addr::LOCALHOST, address.port()).await?, Scheme::Http, "/", &headers)
+            .await
     };
     let serving = async {
         let mut request = [0; 1024];
@@ -75,8 +78,9 @@ async fn https_accepts_any_certificate() {
     let made = rcgen::generate_simple_self_signed(["elsewhere.example".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
     let config = rustls::ServerConfig::builder().with_no_client_auth();
-    let acceptor =
-        TlsAcceptor::from(Arc::new(config.with_single_cert(vec![made.cert.der().clone()], key).unwrap()));
+    let acceptor = TlsAcceptor::from(Arc::new(
+        config.with_single_cert(vec![made.cert.der().clone()], key).unwrap(),
+    ));
     let (listener, address) = listen().await;
     let asking = async {
         let stream = connect(Ipv4Addr::LOCALHOST, address.port()).await?;
@@ -95,7 +99,10 @@ async fn connection_refused_fails_probe() {
     let (listener, address) = listen().await;
     drop(listener);
     let asked = connect(Ipv4Addr::LOCALHOST, address.port()).await.map(drop);
-    assert_eq!(what(asked, address.port()), Err("failed to connect to :PORT: connection refused".into()));
+    assert_eq!(
+        what(asked, address.port()),
+        Err("failed to connect to :PORT: connection refused".into())
+    );
 }
 
 #[tokio::test]
@@ -105,9 +112,14 @@ async fn grpc_probe_uses_standard_health_service() {
     reporter.set_service_status("shop", tonic_health::ServingStatus::NotServing).await;
     let server = tonic::transport::Server::builder().add_service(service);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-    for (service, expected) in
-        [("", Ok(())), ("shop", Err("NOT_SERVING from :PORT")), ("other", Err("gRPC NotFound from :PORT"))]
-    {
-        assert_eq!(what(check_grpc(address, service).await, address.port()), expected.map_err(str::to_owned));
+    for (service, expected) in [
+        ("", Ok(())),
+        ("shop", Err("NOT_SERVING from :PORT")),
+        ("other", Err("gRPC NotFound from :PORT")),
+    ] {
+        assert_eq!(
+            what(check_grpc(address, service).await, address.port()),
+            expected.map_err(str::to_owned)
+        );
     }
 }

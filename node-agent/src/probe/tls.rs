@@ -1,12 +1,13 @@
-//! TLS for HTTPS probes, without certificate verification. A probe sends no secrets, and an application's
-//! certificate isn't issued for its task's IP address.
+//! TLS for HTTPS probes, without certificate verification. A probe sends no secrets, and an
+//! application's certificate isn't issued for its task's IP address.
+
+use std::io;
+use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
-use std::io;
-use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;

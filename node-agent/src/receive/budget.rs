@@ -1,28 +1,30 @@
 //! Divides this node's free memory among incoming migrations.
 //!
-//! Each task gets a reservation based on its declared memory usage. All reservations together take at most
-//! half of the available memory. The other half is for the restored processes, which need the same amount
-//! again until the page store has been drained into them. Pages beyond a reservation spill to disk.
+//! Each task gets a reservation based on its declared memory usage. All reservations together take
+//! at most half of the available memory. The other half is for the restored processes, which need
+//! the same amount again until the page store has been drained into them. Pages beyond a
+//! reservation spill to disk.
+
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use dray_migration::PAGE_BYTES;
 use parking_lot::Mutex;
 use procfs::{Current as _, Meminfo};
-use std::sync::Arc;
 
-/// A task's memory may grow during its migration, so the source may send this multiple of the size that it
-/// declared, plus [`GROWTH_ALLOWANCE_BYTES`].
+/// A task's memory may grow during its migration, so the source may send this multiple of the size
+/// that it declared, plus [`GROWTH_ALLOWANCE_BYTES`].
 const MAX_GROWTH_FACTOR: u64 = 4;
-/// Bytes that a migration's source may send in addition to [`MAX_GROWTH_FACTOR`] times the size that it
-/// declared for the task.
+/// Bytes that a migration's source may send in addition to [`MAX_GROWTH_FACTOR`] times the size
+/// that it declared for the task.
 const GROWTH_ALLOWANCE_BYTES: u64 = 1 << 30;
 
 /// Total bytes of memory reserved for incoming migrations. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MemoryBudget(Arc<Mutex<u64>>);
 
-/// Memory reserved for one incoming task. Dropped when the transfer completes, because the kernel's own
-/// accounting then includes that memory.
+/// Memory reserved for one incoming task. Dropped when the transfer completes, because the kernel's
+/// own accounting then includes that memory.
 #[derive(Debug)]
 pub(super) struct MemoryReservation {
     budget: MemoryBudget,
@@ -30,7 +32,8 @@ pub(super) struct MemoryReservation {
 }
 
 impl MemoryBudget {
-    /// Reserves memory for an incoming migration whose source declared that the task uses `needs_bytes`.
+    /// Reserves memory for an incoming migration whose source declared that the task uses
+    /// `needs_bytes`.
     pub(super) fn reserve(&self, needs_bytes: u64) -> Result<MemoryReservation> {
         let available = available()?;
         let mut shared = self.0.lock();
@@ -46,16 +49,16 @@ impl Drop for MemoryReservation {
     }
 }
 
-/// Computes how much memory to reserve for an incoming task: twice its declared size, if available. Memory
-/// that other migrations have already received counts both as reserved and as no longer free, so the result
-/// may be too small but never too large.
+/// Computes how much memory to reserve for an incoming task: twice its declared size, if available.
+/// Memory that other migrations have already received counts both as reserved and as no longer
+/// free, so the result may be too small but never too large.
 fn reservation_size(available: u64, shared: u64, needs_bytes: u64) -> u64 {
     let rest = (available / 2).saturating_sub(shared);
     needs_bytes.saturating_mul(2).min(rest) / PAGE_BYTES * PAGE_BYTES
 }
 
-/// Returns the maximum number of bytes that a well-behaved migration source sends for a task with a declared
-/// size of `needs_bytes`.
+/// Returns the maximum number of bytes that a well-behaved migration source sends for a task with a
+/// declared size of `needs_bytes`.
 pub(super) fn max_transfer_bytes(needs_bytes: u64) -> u64 {
     needs_bytes.saturating_mul(MAX_GROWTH_FACTOR).saturating_add(GROWTH_ALLOWANCE_BYTES)
 }
@@ -81,7 +84,11 @@ mod tests {
             (16 * GIB, 9 * GIB, GIB, 0),
             (16 * GIB, 0, 5000, 8192),
         ] {
-            assert_eq!(reservation_size(available, shared, needs), expected, "{available} {shared} {needs}");
+            assert_eq!(
+                reservation_size(available, shared, needs),
+                expected,
+                "{available} {shared} {needs}"
+            );
         }
     }
 

@@ -1,18 +1,21 @@
-//! Implements `verify: contents` on a migration's target: compares the received files and volumes with the
-//! source's checksums. Memory is verified separately, by the container's shim after it has restored the
-//! processes.
+//! Implements `verify: contents` on a migration's target: compares the received files and volumes
+//! with the source's checksums. Memory is verified separately, by the container's shim after it has
+//! restored the processes.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dray_migration::Checksums;
+use dray_migration::verify::has_contents;
+use dray_model::ids::InstanceId;
 
 use super::unpack::ArchiveDestination;
 use crate::instance::{dump_dir, list_containers};
 use crate::machine::Machine;
 use crate::transfer::{Archive, TreeChecksums};
-use anyhow::{Context as _, Result, bail, ensure};
-use dray_migration::Checksums;
-use dray_migration::verify::has_contents;
-use dray_model::ids::InstanceId;
-use std::collections::BTreeMap;
 
-/// Compares all received files and volumes with the source's checksums. The volumes must not be mounted yet.
+/// Compares all received files and volumes with the source's checksums. The volumes must not be
+/// mounted yet.
 pub(super) fn verify(
     machine: &Machine,
     id: &InstanceId,
@@ -20,7 +23,8 @@ pub(super) fn verify(
     expected: &TreeChecksums,
 ) -> Result<()> {
     for member in list_containers(machine, id)? {
-        let is_dumped = files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));
+        let is_dumped =
+            files.contains_key(&Archive::Checkpoint.for_container(member.secondary_name()));
         let is_covered = !is_dumped || has_contents(&dump_dir(machine, &member));
         ensure!(
             is_covered,
@@ -35,25 +39,29 @@ pub(super) fn verify(
         let archive: Archive = name.parse()?;
         let target = match files.get(&archive) {
             Some(ArchiveDestination::Tree(tree)) => tree.checksums(&archive.label()),
-            Some(ArchiveDestination::Blocks(replica)) => {
-                Checksums::of_image(&archive.label(), replica.path(), &replica.prepare_verification())
-            }
+            Some(ArchiveDestination::Blocks(replica)) => Checksums::of_image(
+                &archive.label(),
+                replica.path(),
+                &replica.prepare_verification(),
+            ),
             // With no checksums, every entry is reported as missing.
             None => Ok(Checksums::default()),
         };
-        let target = target.with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
+        let target = target
+            .with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
         source.compare(&target)?;
     }
     Ok(())
 }
 
-/// Finds a received archive (a task's files or a volume) that must be verified, but for which the migration's
-/// source sent no checksums.
+/// Finds a received archive (a task's files or a volume) that must be verified, but for which the
+/// migration's source sent no checksums.
 fn find_without_checksums<'a>(
     mut arrived: impl Iterator<Item = &'a Archive>,
     expected: &TreeChecksums,
 ) -> Option<&'a Archive> {
-    let is_exempt = |archive: &Archive| archive.is_log() || *archive.split().1 == Archive::Checkpoint;
+    let is_exempt =
+        |archive: &Archive| archive.is_log() || *archive.split().1 == Archive::Checkpoint;
     arrived.find(|archive| !is_exempt(archive) && !expected.contains_key(&archive.to_string()))
 }
 
@@ -64,9 +72,14 @@ mod tests {
     #[test]
     fn every_tree_and_volume_needs_checksums() {
         let volume = Archive::Blocks("data".into());
-        let arrived =
-            [Archive::Checkpoint.for_container(Some("side")), Archive::Log, Archive::Files, volume.clone()];
-        let mut expected = TreeChecksums::from([(Archive::Files.to_string(), Checksums::default())]);
+        let arrived = [
+            Archive::Checkpoint.for_container(Some("side")),
+            Archive::Log,
+            Archive::Files,
+            volume.clone(),
+        ];
+        let mut expected =
+            TreeChecksums::from([(Archive::Files.to_string(), Checksums::default())]);
         assert_eq!(find_without_checksums(arrived.iter(), &expected), Some(&volume));
         expected.insert(volume.to_string(), Checksums::default());
         assert_eq!(find_without_checksums(arrived.iter(), &expected), None);

@@ -1,20 +1,20 @@
-//! Post-copy on a migration's target: fetches the memory that is still on the source node and passes it to
-//! the task's pager (userfaultfd handler).
+//! Post-copy on a migration's target: fetches the memory that is still on the source node and
+//! passes it to the task's pager (userfaultfd handler).
 //!
 //! ```text
 //! pager --requests--> agent --two streams (urgent, background)--> source
 //!       <---pages----       <------------------------------------
 //! ```
 //!
-//! An agent crash or a broken connection loses nothing, because the pager repeats its requests when it
-//! reconnects. Memory is lost only if the source reports that it no longer has it, or if the leader has
-//! declared the source lost and this node can't reach it either. The pager then kills the container.
+//! An agent crash or a broken connection loses nothing, because the pager repeats its requests when
+//! it reconnects. Memory is lost only if the source reports that it no longer has it, or if the
+//! leader has declared the source lost and this node can't reach it either. The pager then kills
+//! the container.
 
-use super::MigrationTarget;
-use crate::instance::{InstanceContainer, active_containers, find};
-use crate::machine::blocking;
-use crate::rpc;
-use crate::transfer::{LiveProgress, PostcopyError, decode, process_number, runs};
+use std::collections::VecDeque;
+use std::io;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_migration::pager::supply::{PageRequest, PageResponse, PagerConnection, SUPPLY_BYTES_MAX};
 use dray_migration::{Ranges, Span};
@@ -26,15 +26,18 @@ use dray_proto::internal::peer_service_client::PeerServiceClient;
 use dray_proto::internal::{PagesRequest, PagesResponse, PagesStart, PagesWanted};
 use dray_runtime::{Adopted, Container, ContainerPhase};
 use futures::future::join_all;
-use std::collections::VecDeque;
-use std::io;
-use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
+
+use super::MigrationTarget;
+use crate::instance::{InstanceContainer, active_containers, find};
+use crate::machine::blocking;
+use crate::rpc;
+use crate::transfer::{LiveProgress, PostcopyError, decode, process_number, runs};
 
 /// Delay before reconnecting to the migration's source node to fetch post-copy pages.
 const SOURCE_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -43,24 +46,28 @@ const SIDECAR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Timeout for the migration's source node to respond to a request for memory pages.
 const SOURCE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of outstanding memory page requests per stream to the migration's source. Further requests
-/// queue in the pager (userfaultfd handler).
+/// Maximum number of outstanding memory page requests per stream to the migration's source. Further
+/// requests queue in the pager (userfaultfd handler).
 const MAX_PENDING_REQUESTS: usize = 1024;
 
-/// Starts fetching a restored task's missing memory from the migration's source in the background. Does
-/// nothing unless the migration allows post-copy.
+/// Starts fetching a restored task's missing memory from the migration's source in the background.
+/// Does nothing unless the migration allows post-copy.
 pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
     let target = target.clone();
     let id = id.clone();
     tokio::spawn(async move {
         let mut assignment = target.node.watch_assignment();
-        // The persisted assignment may not include the migration yet, but an assignment from a leader does.
-        let known = assignment.wait_for(|now| now.generation > 0 || incoming(now, &id).is_some()).await;
+        // The persisted assignment may not include the migration yet, but an assignment from a
+        // leader does.
+        let known =
+            assignment.wait_for(|now| now.generation > 0 || incoming(now, &id).is_some()).await;
         let Some(migration) = known.ok().and_then(|now| incoming(&now, &id)) else { return };
         let members = loop {
             match active_containers(&target.machine, &id) {
                 Ok(members) => break members,
-                Err(error) => tracing::warn!(instance = %id, "failed to list containers: {error:#}"),
+                Err(error) => {
+                    tracing::warn!(instance = %id, "failed to list containers: {error:#}")
+                }
             }
             tokio::time::sleep(SOURCE_RETRY_DELAY).await;
         };
@@ -69,8 +76,8 @@ pub(crate) fn fetch(target: &MigrationTarget, id: &InstanceId) {
     });
 }
 
-/// Finds the post-copy migration that brought a task instance to this node. It stays in the node's assignment
-/// (desired state) for as long as the source node must keep the task's memory.
+/// Finds the post-copy migration that brought a task instance to this node. It stays in the node's
+/// assignment (desired state) for as long as the source node must keep the task's memory.
 fn incoming(assignment: &Assignment, id: &InstanceId) -> Option<MigrationAssignment> {
     let ours = |m: &&MigrationAssignment| {
         m.side == Side::Target && m.params.is_postcopy() && m.task.instance() == *id
@@ -85,27 +92,35 @@ fn is_source_lost(assignment: &Assignment, id: &InstanceId) -> bool {
     lost && assignment.generation > 0
 }
 
-/// Fetches memory pages from the migration's source until the container has all of its memory or is gone.
+/// Fetches memory pages from the migration's source until the container has all of its memory or is
+/// gone.
 async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) {
     let id = &member.instance;
     while let Some(container) = paging_container(target, member).await {
         let migration = incoming(&target.node.assignment(), id);
         let lost = match migration {
             None => Some("the migration source has released the memory".to_owned()),
-            Some(migration) => match session(target, (&container, member.number), &migration).await {
+            Some(migration) => match session(target, (&container, member.number), &migration).await
+            {
                 Ok(()) => None,
                 Err(PostcopyError::Lost(reason)) => Some(reason),
                 Err(PostcopyError::Transient(error)) => {
                     tracing::debug!(instance = %id, "failed to fetch post-copy memory: {error:#}");
                     let lost = is_source_lost(&target.node.assignment(), id);
-                    lost.then(|| format!("{} was lost before the post-copy completed", migration.peer))
+                    lost.then(|| {
+                        format!("{} was lost before the post-copy completed", migration.peer)
+                    })
                 }
             },
         };
         if let Some(reason) = lost
             && let Err(error) = report_memory_lost(&container, &reason).await
         {
-            tracing::warn!(instance = %id, "failed to tell the container's page fault handler that its memory is lost: {error:#}");
+            tracing::warn!(
+                instance = %id,
+                "failed to tell the container's page fault handler that its memory is lost: \
+                 {error:#}"
+            );
         }
         tokio::time::sleep(SOURCE_RETRY_DELAY).await;
     }
@@ -114,16 +129,19 @@ async fn fetch_until_done(target: &MigrationTarget, member: &InstanceContainer) 
 /// Returns the container if a pager (userfaultfd handler) is populating its memory, or is about to.
 async fn paging_container(target: &MigrationTarget, id: &InstanceContainer) -> Option<Container> {
     loop {
-        let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else { return None };
+        let Adopted::Live(container, state) = find(&target.machine, id).await.ok()? else {
+            return None;
+        };
         if state.phase != ContainerPhase::Prepared {
-            return (state.loading_pages || state.phase == ContainerPhase::Restoring).then_some(container);
+            return (state.loading_pages || state.phase == ContainerPhase::Restoring)
+                .then_some(container);
         }
         tokio::time::sleep(SIDECAR_POLL_INTERVAL).await;
     }
 }
 
-/// Notifies the container's pager (userfaultfd handler) that the memory not yet fetched from the migration's
-/// source is lost.
+/// Notifies the container's pager (userfaultfd handler) that the memory not yet fetched from the
+/// migration's source is lost.
 async fn report_memory_lost(container: &Container, reason: &str) -> Result<()> {
     let pager = register_async(container.supply_pages()?)?;
     send_to_pager(&pager, PageResponse::Lost { reason }).await?;
@@ -132,17 +150,23 @@ async fn report_memory_lost(container: &Container, reason: &str) -> Result<()> {
     Ok(())
 }
 
-#[expect(deprecated, reason = "the pager connection owns its descriptor, and the replacement API is unsafe")]
+#[expect(
+    deprecated,
+    reason = "the pager connection owns its descriptor, and the replacement API is unsafe"
+)]
 fn register_async(pager: PagerConnection) -> io::Result<AsyncFd<PagerConnection>> {
     AsyncFd::new(pager)
 }
 
-async fn send_to_pager(pager: &AsyncFd<PagerConnection>, supply: PageResponse<'_>) -> io::Result<()> {
+async fn send_to_pager(
+    pager: &AsyncFd<PagerConnection>,
+    supply: PageResponse<'_>,
+) -> io::Result<()> {
     pager.async_io(Interest::WRITABLE, |pager| pager.send_response(supply)).await
 }
 
-/// Answers the page requests of a container's pager (userfaultfd handler) with pages from the migration's
-/// source, until the pager disconnects.
+/// Answers the page requests of a container's pager (userfaultfd handler) with pages from the
+/// migration's source, until the pager disconnects.
 async fn session(
     target: &MigrationTarget,
     (container, number): (&Container, u32),
@@ -175,7 +199,8 @@ async fn session(
     }
 }
 
-/// A stream of memory page requests to the migration's source node. Responses arrive in request order.
+/// A stream of memory page requests to the migration's source node. Responses arrive in request
+/// order.
 struct PageStream {
     /// Index of the container whose memory is fetched.
     container: u32,
@@ -217,7 +242,8 @@ impl PageStream {
         Ok(())
     }
 
-    /// Passes memory pages from the migration's source to the container's pager (userfaultfd handler).
+    /// Passes memory pages from the migration's source to the container's pager (userfaultfd
+    /// handler).
     async fn handle_response(
         &mut self,
         pager: &AsyncFd<PagerConnection>,
@@ -226,14 +252,16 @@ impl PageStream {
         let answer = answer
             .map_err(PostcopyError::from_status)?
             .context("the migration source closed the memory page stream")?;
-        let want =
-            self.pending.pop_front().context("the migration source sent an unsolicited page response")?;
+        let want = self
+            .pending
+            .pop_front()
+            .context("the migration source sent an unsolicited page response")?;
         Ok(deliver(pager, self.container, &want, answer).await?)
     }
 }
 
-/// Sends the memory pages in the migration source's response to the pager (userfaultfd handler). Requested
-/// pages that the response omits are zero pages.
+/// Sends the memory pages in the migration source's response to the pager (userfaultfd handler).
+/// Requested pages that the response omits are zero pages.
 async fn deliver(
     pager: &AsyncFd<PagerConnection>,
     container: u32,
@@ -255,7 +283,11 @@ async fn deliver(
             for start in (span.start..span.end).step_by(SUPPLY_BYTES_MAX) {
                 let piece = Span { start, end: span.end.min(start + SUPPLY_BYTES_MAX as u64) };
                 let bytes = data.split_to(usize::try_from(piece.bytes())?);
-                send_to_pager(pager, PageResponse::Pages { process, address: start, bytes: &bytes }).await?;
+                send_to_pager(
+                    pager,
+                    PageResponse::Pages { process, address: start, bytes: &bytes },
+                )
+                .await?;
             }
         }
     }

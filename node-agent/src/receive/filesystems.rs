@@ -1,13 +1,13 @@
-//! Creates an incoming task's file systems before its data arrives, with the device numbers that they
-//! have on the source, and completes them for the restore.
+//! Creates an incoming task's file systems before its data arrives, with the device numbers that
+//! they have on the source, and completes them for the restore.
 
-use super::MigrationTarget;
-use super::layers::match_layers;
-use super::unpack::{ArchiveDestination, IncomingTask, open_tree};
-use super::volumes::IncomingVolume;
-use crate::instance::{InstanceContainer, archive_of, dump_dir, list_containers, volumes};
-use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
-use crate::transfer::Archive;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_agent_core::identity::{
     ContainerIdentity, FileIdentity, IdentityRefusal, Renumbering, SourceMounts,
@@ -22,14 +22,17 @@ use dray_runtime::{Bundle, Handover};
 use dray_volume::{CHOSEN_MINORS, LOOP_MAJOR, LocalReplica, LoopDevice};
 use parking_lot::Mutex;
 use rustix::fs::{minor, stat};
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io;
-use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-/// Number of [`SpareFiles`] on each file system. A task may replace its deleted files during pre-copy.
+use super::MigrationTarget;
+use super::layers::match_layers;
+use super::unpack::{ArchiveDestination, IncomingTask, open_tree};
+use super::volumes::IncomingVolume;
+use crate::instance::{InstanceContainer, archive_of, dump_dir, list_containers, volumes};
+use crate::machine::{ANONYMOUS_MINORS, Machine, any_loop_minor, kernel_id};
+use crate::transfer::Archive;
+
+/// Number of [`SpareFiles`] on each file system. A task may replace its deleted files during
+/// pre-copy.
 const SPARE_FILES: usize = 2 * MEMFDS_MAX;
 
 /// An incoming task's mounted roots and tmpfs mounts, and the loop devices of its volumes.
@@ -70,7 +73,10 @@ pub(crate) fn mounts_to_take<'a>(
 }
 
 /// Returns why a migrating task can't have its device numbers on this node, if it can't.
-pub(crate) fn why_devices_change(machine: &Machine, identity: &FileIdentity) -> Result<Option<Renumbering>> {
+pub(crate) fn why_devices_change(
+    machine: &Machine,
+    identity: &FileIdentity,
+) -> Result<Option<Renumbering>> {
     if identity.kernel == kernel_id()? {
         return Ok(Some(Renumbering::SharedKernel));
     }
@@ -78,18 +84,24 @@ pub(crate) fn why_devices_change(machine: &Machine, identity: &FileIdentity) -> 
 }
 
 /// Finds a device number of a task that is taken on this node, or that no node gives to a task.
-pub(super) fn find_taken_device(machine: &Machine, identity: &FileIdentity) -> Result<Option<Renumbering>> {
+pub(super) fn find_taken_device(
+    machine: &Machine,
+    identity: &FileIdentity,
+) -> Result<Option<Renumbering>> {
     let is_taken = |minor: &&u32| !CHOSEN_MINORS.contains(minor) || LoopDevice::is_taken(**minor);
     if let Some(&minor) = identity.volumes.values().find(is_taken) {
         return Ok(Some(Renumbering::Taken { major: LOOP_MAJOR, minor }));
     }
 
-    let minors: Vec<u32> = identity.containers.values().flat_map(ContainerIdentity::minors).collect();
+    let minors: Vec<u32> =
+        identity.containers.values().flat_map(ContainerIdentity::minors).collect();
     let taken = match minors.iter().find(|minor| *minor > ANONYMOUS_MINORS.end()) {
         Some(minor) => Some(*minor),
-        None => {
-            machine.runtime.device_numbers().find_taken(&minors).context("failed to probe device numbers")?
-        }
+        None => machine
+            .runtime
+            .device_numbers()
+            .find_taken(&minors)
+            .context("failed to probe device numbers")?,
     };
     Ok(taken.map(|minor| Renumbering::Taken { major: 0, minor }))
 }
@@ -106,8 +118,9 @@ pub(super) fn with_permits(permits: &[PathBuf], work: impl FnOnce() -> Result<()
 }
 
 impl IncomingFilesystems {
-    /// Creates the empty file systems. With a `renumbering`, they get the device numbers of a new task.
-    /// Otherwise a number that has been taken at the last moment shows in [`Self::renumbering`].
+    /// Creates the empty file systems. With a `renumbering`, they get the device numbers of a new
+    /// task. Otherwise a number that has been taken at the last moment shows in
+    /// [`Self::renumbering`].
     pub(super) fn create(
         target: &MigrationTarget,
         task: &IncomingTask,
@@ -134,7 +147,11 @@ impl IncomingFilesystems {
     }
 
     /// Takes over the file systems of a source on this kernel. No files follow.
-    pub(super) fn take_over(machine: &Machine, id: &InstanceId, mounts: &SourceMounts) -> Result<Self> {
+    pub(super) fn take_over(
+        machine: &Machine,
+        id: &InstanceId,
+        mounts: &SourceMounts,
+    ) -> Result<Self> {
         let mut new = IncomingFilesystems::default();
 
         for member in list_containers(machine, id)? {
@@ -153,8 +170,10 @@ impl IncomingFilesystems {
         }
 
         for (name, local) in volumes(machine, id)? {
-            let image =
-                mounts.volumes.get(&name).with_context(|| format!("the source has no volume {name}"))?;
+            let image = mounts
+                .volumes
+                .get(&name)
+                .with_context(|| format!("the source has no volume {name}"))?;
             let volume = IncomingVolume::take_over(local, image)
                 .with_context(|| format!("failed to link volume {name}"))?;
             new.volumes.insert(name, volume);
@@ -172,7 +191,8 @@ impl IncomingFilesystems {
         Ok(())
     }
 
-    /// Fails if the task has taken a lock since its source inspected it, and a copy of the file would break it.
+    /// Fails if the task has taken a lock since its source inspected it, and a copy of the file
+    /// would break it.
     pub(super) fn check_late_locks(
         &self,
         machine: &Machine,
@@ -201,8 +221,8 @@ impl IncomingFilesystems {
         Ok(())
     }
 
-    /// Readies the containers' roots, and gives the received deleted files the temporary names by which
-    /// the restore finds them.
+    /// Readies the containers' roots, and gives the received deleted files the temporary names by
+    /// which the restore finds them.
     pub(super) fn complete_roots(
         &self,
         machine: &Machine,
@@ -211,7 +231,11 @@ impl IncomingFilesystems {
         with_permits(&self.permits, || self.complete_locked_roots(machine, memory))
     }
 
-    fn complete_locked_roots(&self, machine: &Machine, memory: &BTreeMap<u32, SealedStore>) -> Result<()> {
+    fn complete_locked_roots(
+        &self,
+        machine: &Machine,
+        memory: &BTreeMap<u32, SealedStore>,
+    ) -> Result<()> {
         for (member, bundle) in &self.containers {
             for memfd in memory.get(&member.number).into_iter().flat_map(|store| &store.memfds) {
                 let MemfdKind::Deleted { mount } = &memfd.origin.kind else { continue };
@@ -234,8 +258,8 @@ impl IncomingFilesystems {
         Ok(())
     }
 
-    /// Syncs the received volumes to disk and mounts them. Data that the task fsynced on the source must
-    /// not exist only in this node's page cache.
+    /// Syncs the received volumes to disk and mounts them. Data that the task fsynced on the source
+    /// must not exist only in this node's page cache.
     pub(super) fn complete_volumes(&mut self, machine: &Machine) -> Result<()> {
         let volumes = std::mem::take(&mut self.volumes);
         let mut replicas = Vec::new();
@@ -262,7 +286,8 @@ impl IncomingFilesystems {
     }
 
     pub(super) fn put_replica(&mut self, name: &str, replica: LocalReplica) {
-        self.destinations.insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(replica));
+        self.destinations
+            .insert(Archive::Blocks(name.to_owned()), ArchiveDestination::Blocks(replica));
     }
 
     fn mount(
@@ -306,11 +331,12 @@ impl IncomingFilesystems {
 
         for (filesystem, identity) in bundle.filesystems().into_iter().zip(identities) {
             let dir = File::open(&filesystem.files)?;
-            let spare_files = (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
-            self.spare_files
-                .0
-                .lock()
-                .insert((member.number, filesystem.destination.clone()), SpareSource::Ready(spare_files));
+            let spare_files =
+                (0..SPARE_FILES).map(|_| create_unnamed(&dir)).collect::<Result<_, _>>()?;
+            self.spare_files.0.lock().insert(
+                (member.number, filesystem.destination.clone()),
+                SpareSource::Ready(spare_files),
+            );
 
             let archive = archive_of(member, &filesystem);
             let mut tree = open_tree(machine, task, member, archive.split().1, &filesystem.files)?;
@@ -330,7 +356,8 @@ impl IncomingFilesystems {
         task: &IncomingTask,
         assigned: &VolumeAssignment,
     ) -> Result<()> {
-        let wanted = *task.identity.volumes.get(&assigned.name).context("the source does not have it")?;
+        let wanted =
+            *task.identity.volumes.get(&assigned.name).context("the source does not have it")?;
         let minor = if self.renumbering.is_some() { any_loop_minor() } else { wanted };
         let (volume, replica) = IncomingVolume::open(target, task, assigned, minor)?;
         if volume.device.minor() != wanted {
@@ -352,7 +379,9 @@ impl SpareFiles {
             None => None,
         };
         spare.ok_or_else(|| {
-            io::Error::other(format!("the task has had too many large deleted files in {mount:?}; try again"))
+            io::Error::other(format!(
+                "the task has had too many large deleted files in {mount:?}; try again"
+            ))
         })
     }
 }

@@ -1,5 +1,18 @@
-//! Starts a container from a checkpoint instead of its container image. The checkpoint file is replayed as if
-//! a migration's source node were sending it.
+//! Starts a container from a checkpoint instead of its container image. The checkpoint file is
+//! replayed as if a migration's source node were sending it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use dray_agent_core::identity::{FileIdentity, Renumbering};
+use dray_migration::restore::TcpRestoreMode;
+use dray_model::assignment::TaskAssignment;
+use dray_model::ids::{CheckpointName, InstanceId, TaskId};
+use dray_model::migration::Side;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 use super::MigrationTarget;
 use super::filesystems::{IncomingFilesystems, find_taken_device};
@@ -14,17 +27,6 @@ use crate::lifecycle::prepare;
 use crate::machine::{Machine, blocking};
 use crate::storage::checkpoint::{CheckpointChain, ensure_chain};
 use crate::transfer::clock::Stopwatch;
-use anyhow::{Context as _, Result, anyhow, ensure};
-use dray_agent_core::identity::{FileIdentity, Renumbering};
-use dray_migration::restore::TcpRestoreMode;
-use dray_model::assignment::TaskAssignment;
-use dray_model::ids::{CheckpointName, InstanceId, TaskId};
-use dray_model::migration::Side;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 /// Number of messages to read ahead from the checkpoint file.
 const READ_AHEAD_MESSAGES: usize = 4;
@@ -56,8 +58,15 @@ pub(crate) async fn restore_checkpoint(
     let ip = task.ip;
     let volumes = task.volumes.clone();
     let previous_first_id = Some(file.header().first_id);
-    let incoming =
-        IncomingTask { id: id.clone(), ip, previous_first_id, needs, identity, volumes, verify: None };
+    let incoming = IncomingTask {
+        id: id.clone(),
+        ip,
+        previous_first_id,
+        needs,
+        identity,
+        volumes,
+        verify: None,
+    };
     let inbox = open_inbox(target, incoming, &file.header().subject.task).await?;
     if let Err(error) = replay_and_restore((&target.machine, id), &mut ready, inbox, file).await {
         ready.abort().await;
@@ -85,8 +94,13 @@ fn check(machine: &Machine, file: &CheckpointChain) -> Result<TaskDemand> {
     Ok(demand)
 }
 
-/// Creates the task's file systems. They get their former device numbers if it is the `original` task.
-async fn open_inbox(target: &MigrationTarget, task: IncomingTask, original: &TaskId) -> Result<Inbox> {
+/// Creates the task's file systems. They get their former device numbers if it is the `original`
+/// task.
+async fn open_inbox(
+    target: &MigrationTarget,
+    task: IncomingTask,
+    original: &TaskId,
+) -> Result<Inbox> {
     let id = task.id.clone();
     let is_copy = id.task != *original;
     let here = target.clone();
@@ -100,7 +114,8 @@ async fn open_inbox(target: &MigrationTarget, task: IncomingTask, original: &Tas
     if let Some(why) = task.identity.admit(files.renumbering)?
         && !is_copy
     {
-        let message = format!("the task's files have other device or inode numbers now, because {why}");
+        let message =
+            format!("the task's files have other device or inode numbers now, because {why}");
         target.node.warn(Some(&id.task), "FilesRenumbered", message);
     }
     Ok(Inbox::new(target, task, files))
@@ -126,7 +141,8 @@ async fn replay_and_restore(
 ) -> Result<()> {
     let (to, messages) = mpsc::channel(READ_AHEAD_MESSAGES);
     let reading = tokio::task::spawn_blocking(move || {
-        let read = file.replay(&mut |message| to.blocking_send(Ok(message)).context("restore canceled"));
+        let read =
+            file.replay(&mut |message| to.blocking_send(Ok(message)).context("restore canceled"));
         if let Err(error) = read {
             // If the receiver is gone, the restore has already failed with its own error.
             let _ = to.blocking_send(Err(Status::data_loss(format!("{error:#}"))));
@@ -135,7 +151,8 @@ async fn replay_and_restore(
     // There is no source to respond to, so responses are discarded.
     let (answer, _) = mpsc::channel(1);
     let mut clock = Stopwatch::start(Side::Target);
-    let mut received = receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
+    let mut received =
+        receive_all(inbox, ready, ReceiverStream::new(messages), &answer, &mut clock).await?;
     // Counters that go back to an earlier value would look like a reset and a leap.
     received.metadata.totals.clear();
     reading.await.map_err(|_| anyhow!("worker thread panicked"))?;

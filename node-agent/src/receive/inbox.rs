@@ -5,8 +5,22 @@
 //! pages, drop, forget, carried -> the page store's thread
 //! ```
 //!
-//! Worker threads do the writing, each fed by a bounded queue. A worker that fails closes its queue, and the
-//! error surfaces on the next send to that queue.
+//! Worker threads do the writing, each fed by a bounded queue. A worker that fails closes its
+//! queue, and the error surfaces on the next send to that queue.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dray_migration::files::sync;
+use dray_migration::pages::{PageStore, SealedStore};
+use dray_model::spec::Verification;
+use dray_proto::internal::migrate_response::Message as ResponseMessage;
+use dray_proto::internal::{MigrateChunk, MigrateRequest, MigrateResponse, MigrateVolume};
+use dray_volume::LinkId;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
 use super::filesystems::IncomingFilesystems;
 use super::pre_restore::PreRestore;
@@ -19,24 +33,12 @@ use crate::machine::Machine;
 use crate::rpc::{ResponseSender, chunk_writer};
 use crate::transfer::clock::Stopwatch;
 use crate::transfer::{
-    ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, PageCache, TaskMetadata, TreeChecksums,
-    payload,
+    ARCHIVE_QUEUE_CAPACITY, Archive, ArchivePart, ArchiveReader, PageCache, TaskMetadata,
+    TreeChecksums, payload,
 };
-use anyhow::{Context as _, Result, bail, ensure};
-use dray_migration::files::sync;
-use dray_migration::pages::{PageStore, SealedStore};
-use dray_model::spec::Verification;
-use dray_proto::internal::migrate_response::Message as ResponseMessage;
-use dray_proto::internal::{MigrateChunk, MigrateRequest, MigrateResponse, MigrateVolume};
-use dray_volume::LinkId;
-use std::collections::BTreeMap;
-use std::io::Write as _;
-use std::path::PathBuf;
-use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 
-/// Maximum number of archives (file trees, volumes, CRIU images) that a migration's source may stream
-/// concurrently.
+/// Maximum number of archives (file trees, volumes, CRIU images) that a migration's source may
+/// stream concurrently.
 const OPEN_ARCHIVES_MAX: usize = 64;
 
 /// The memory pages and files received so far for one task that is migrating to this node.
@@ -45,7 +47,8 @@ pub(crate) struct Inbox {
     incoming: IncomingTask,
     bytes: u64,
     open: BTreeMap<String, ArchiveWorker>,
-    /// Archives of the migrating task whose last chunk has been received, but may not be written to disk yet.
+    /// Archives of the migrating task whose last chunk has been received, but may not be written to
+    /// disk yet.
     finishing: Vec<ArchiveWorker>,
     files: IncomingFilesystems,
     metadata: Option<TaskMetadata>,
@@ -61,18 +64,23 @@ pub(crate) struct Inbox {
     flushed_bytes: u64,
 }
 
-/// The metadata and memory of a fully received migrating task, which are the input to the CRIU restore.
+/// The metadata and memory of a fully received migrating task, which are the input to the CRIU
+/// restore.
 pub(crate) struct ReceivedTask {
     pub(crate) metadata: TaskMetadata,
-    /// The task's memory that was sent as separate pages, by container index. Empty if the CRIU images
-    /// contain all memory.
+    /// The task's memory that was sent as separate pages, by container index. Empty if the CRIU
+    /// images contain all memory.
     pub(crate) memory: BTreeMap<u32, SealedStore>,
     pub(super) page_cache: PageCache,
     pub(super) pre_restore: PreRestore,
 }
 
 impl Inbox {
-    pub(super) fn new(target: &MigrationTarget, incoming: IncomingTask, files: IncomingFilesystems) -> Inbox {
+    pub(super) fn new(
+        target: &MigrationTarget,
+        incoming: IncomingTask,
+        files: IncomingFilesystems,
+    ) -> Inbox {
         Inbox {
             pre_restore: PreRestore::new(target, &incoming.id, files.permits.clone()),
             target: target.clone(),
@@ -91,14 +99,14 @@ impl Inbox {
         }
     }
 
-    /// Adds a migration message's payload to the count of received bytes, which must match the source's count
-    /// of sent bytes.
+    /// Adds a migration message's payload to the count of received bytes, which must match the
+    /// source's count of sent bytes.
     pub(crate) fn count(&mut self, request: &MigrateRequest) {
         self.bytes += payload(request);
     }
 
-    /// Passes a received chunk of an archive (file tree, volume or CRIU images) to the thread that writes
-    /// that archive.
+    /// Passes a received chunk of an archive (file tree, volume or CRIU images) to the thread that
+    /// writes that archive.
     pub(crate) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         if !self.open.contains_key(&chunk.archive) {
             // A new round of this archive must wait until the previous round is written.
@@ -107,7 +115,8 @@ impl Inbox {
             }
             ensure!(
                 self.open.len() < OPEN_ARCHIVES_MAX,
-                "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file archives"
+                "the migration source exceeded the limit of {OPEN_ARCHIVES_MAX} concurrent file \
+                 archives"
             );
             let archive: Archive = chunk.archive.parse()?;
             let files = self.files.destinations.remove(&archive);
@@ -146,8 +155,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Passes received memory pages, or an update about them, to the thread that stores the migrating task's
-    /// memory.
+    /// Passes received memory pages, or an update about them, to the thread that stores the
+    /// migrating task's memory.
     pub(crate) async fn memory(&mut self, command: StoreCommand) -> Result<()> {
         let storing = match self.page_writer.take() {
             Some(storing) => storing,
@@ -165,8 +174,8 @@ impl Inbox {
         self.retain_page_writer(storing, taken).await
     }
 
-    /// Keeps the handle of the thread that stores received memory pages for later messages, or returns the
-    /// thread's error if it has exited.
+    /// Keeps the handle of the thread that stores received memory pages for later messages, or
+    /// returns the thread's error if it has exited.
     async fn retain_page_writer(&mut self, storing: PageWriter, is_running: bool) -> Result<()> {
         if is_running {
             self.page_writer = Some(storing);
@@ -188,14 +197,16 @@ impl Inbox {
                 UnpackedArchive::Metadata(metadata) => self.metadata = Some(metadata),
                 UnpackedArchive::Checksums(list) => self.checksums = Some(list),
                 UnpackedArchive::PageCache(cache) => self.page_cache = cache,
-                UnpackedArchive::Files(files) => drop(self.files.destinations.insert(archive, files)),
+                UnpackedArchive::Files(files) => {
+                    drop(self.files.destinations.insert(archive, files))
+                }
             }
         }
         Ok(self.bytes)
     }
 
-    /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten the sync
-    /// after the task resumes.
+    /// Starts syncing the files of the last pre-copy round to disk in the background, to shorten
+    /// the sync after the task resumes.
     pub(crate) fn flush(&mut self) {
         /// Less is synced about as quickly as nothing.
         const BYTES_MIN: u64 = 64 << 10;
@@ -210,22 +221,33 @@ impl Inbox {
         let id = self.incoming.id.clone();
         self.flushing = Some(tokio::task::spawn_blocking(move || {
             // A container that has finished on the source has no directory.
-            let flush = |(_, dir): (_, PathBuf)| if dir.exists() { Ok(sync(&dir)?) } else { Ok(()) };
-            if let Err(error) = trees(&machine, &id).and_then(|trees| trees.into_iter().try_for_each(flush)) {
+            let flush =
+                |(_, dir): (_, PathBuf)| if dir.exists() { Ok(sync(&dir)?) } else { Ok(()) };
+            if let Err(error) =
+                trees(&machine, &id).and_then(|trees| trees.into_iter().try_for_each(flush))
+            {
                 tracing::warn!(instance = %id, "failed to sync received files: {error:#}");
             }
         }));
     }
 
-    /// Completes the transfer of a migrating task after the source's last message. Fails if any data is
-    /// missing.
-    pub(crate) async fn finish(mut self, sent_bytes: u64, clock: &mut Stopwatch) -> Result<ReceivedTask> {
+    /// Completes the transfer of a migrating task after the source's last message. Fails if any
+    /// data is missing.
+    pub(crate) async fn finish(
+        mut self,
+        sent_bytes: u64,
+        clock: &mut Stopwatch,
+    ) -> Result<ReceivedTask> {
         self.drain().await?;
         ensure!(
             self.open.is_empty(),
             "the migration source ended the transfer with an incomplete file archive"
         );
-        ensure!(self.bytes == sent_bytes, "received {} bytes, but the source sent {sent_bytes}", self.bytes);
+        ensure!(
+            self.bytes == sent_bytes,
+            "received {} bytes, but the source sent {sent_bytes}",
+            self.bytes
+        );
         let mut files = std::mem::take(&mut self.files);
         let mut memory = BTreeMap::new();
         if let Some(storing) = self.page_writer {
@@ -237,16 +259,22 @@ impl Inbox {
             }
 
             for (container, store) in stores {
-                let sealed =
-                    store.seal().context("failed to finalize the received memory pages for the restore")?;
+                let sealed = store
+                    .seal()
+                    .context("failed to finalize the received memory pages for the restore")?;
                 memory.insert(container, sealed);
             }
         }
         files.finish_trees()?;
-        files.check_late_locks(&self.target.machine, &self.incoming.identity, self.pre_restore.locks())?;
+        files.check_late_locks(
+            &self.target.machine,
+            &self.incoming.identity,
+            self.pre_restore.locks(),
+        )?;
         clock.lap("receive");
         // If checksums are required but were not sent, an empty list makes verification fail.
-        let required = (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
+        let required =
+            (self.incoming.verify == Some(Verification::Contents)).then(TreeChecksums::new);
         if let Some(expected) = self.checksums.or(required) {
             let verify = move |machine: &Machine, id: &_| {
                 contents::verify(machine, id, &files.destinations, &expected).map(|()| files)
@@ -264,12 +292,17 @@ impl Inbox {
         self.target.lifecycle.workers.spawn(&self.incoming.id, move || drop(files));
         self.target.machine.failpoint("target-sealed").await?;
         let metadata = self.metadata.context("the migration source sent no task metadata")?;
-        Ok(ReceivedTask { metadata, memory, page_cache: self.page_cache, pre_restore: self.pre_restore })
+        Ok(ReceivedTask {
+            metadata,
+            memory,
+            page_cache: self.page_cache,
+            pre_restore: self.pre_restore,
+        })
     }
 }
 
-/// A worker thread that writes one pre-copy round of an archive (file tree, volume or CRIU images) as it
-/// arrives.
+/// A worker thread that writes one pre-copy round of an archive (file tree, volume or CRIU images)
+/// as it arrives.
 struct ArchiveWorker {
     archive: Archive,
     chunks: mpsc::Sender<ArchivePart>,
@@ -284,15 +317,17 @@ impl ArchiveWorker {
         let here = target.machine.clone();
         let who = incoming.clone();
         let what = archive.clone();
-        let take = move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts), is_precopy);
+        let take =
+            move || unpack_round(&here, &who, &what, files, ArchiveReader::new(parts), is_precopy);
         let work = target.lifecycle.workers.spawn(&incoming.id, take);
         ArchiveWorker { archive, chunks, work }
     }
 
-    /// Queues a chunk. Returns `false` if the thread has failed; [`ArchiveWorker::join`] then returns the
-    /// error.
+    /// Queues a chunk. Returns `false` if the thread has failed; [`ArchiveWorker::join`] then
+    /// returns the error.
     async fn feed(&self, part: ArchivePart, last: bool) -> bool {
-        self.chunks.send(part).await.is_ok() && (!last || self.chunks.send(ArchivePart::Done).await.is_ok())
+        self.chunks.send(part).await.is_ok()
+            && (!last || self.chunks.send(ArchivePart::Done).await.is_ok())
     }
 
     async fn join(self) -> Result<UnpackedArchive> {

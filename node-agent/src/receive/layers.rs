@@ -3,14 +3,16 @@
 //! Nodes number a layer's files alike. If they ever don't, the container gets a private copy of the
 //! layer. Only the numbers come from the source: the contents are this node's verified ones.
 
-use crate::machine::{Machine, private_dir};
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_agent_core::identity::ContainerIdentity;
 use dray_image::{inode_checksum, rebuild_layer};
 use dray_migration::files::copy_with_inodes;
 use dray_runtime::Bundle;
 use dray_volume::LayerDisk;
-use std::collections::BTreeMap;
+
+use crate::machine::{Machine, private_dir};
 
 /// Replaces the layers of a prepared container that differ from the source's.
 pub(super) fn match_layers(
@@ -26,22 +28,32 @@ pub(super) fn match_layers(
             continue;
         }
 
-        let inodes =
-            inode_lists.get(wanted).context("the image's files have other inode numbers on this node")?;
+        let inodes = inode_lists
+            .get(wanted)
+            .context("the image's files have other inode numbers on this node")?;
         replace_layer(machine, bundle, index, inodes)
             .context("failed to give the image the source's inode numbers")?;
-        ensure!(inode_checksum(&bundle.layers[index])? == *wanted, "the image has other files on the source");
+        ensure!(
+            inode_checksum(&bundle.layers[index])? == *wanted,
+            "the image has other files on the source"
+        );
     }
     Ok(())
 }
 
-fn replace_layer(machine: &Machine, bundle: &mut Bundle, index: usize, inodes: &[u64]) -> Result<()> {
+fn replace_layer(
+    machine: &Machine,
+    bundle: &mut Bundle,
+    index: usize,
+    inodes: &[u64],
+) -> Result<()> {
     let original = bundle.layers[index].clone();
     let size_bytes = LayerDisk::with_files(&original).context("the layer is gone")?.used_bytes()?;
     let reserve = &machine.limits.reserve;
     ensure!(size_bytes + reserve.bytes <= reserve.free_bytes()?, "the node's disk is too full");
 
-    // The configuration names the copy first, so that it is removed with the container after a crash.
+    // The configuration names the copy first, so that it is removed with the container after a
+    // crash.
     let dir = bundle.writable_dir.join(format!("layer-{index}"));
     let copy = LayerDisk::at(&dir);
     bundle.layers[index] = copy.files();

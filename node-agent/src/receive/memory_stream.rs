@@ -1,32 +1,36 @@
-//! Receives a migrating task's memory over an additional connection, parallel to the migration's main one.
+//! Receives a migrating task's memory over an additional connection, parallel to the migration's
+//! main one.
 //!
-//! The pages go into the page store of the running transfer. The end of a pre-copy round is acknowledged once
-//! all earlier pages are stored. The source sends nothing here that must be ordered relative to another
-//! connection.
+//! The pages go into the page store of the running transfer. The end of a pre-copy round is
+//! acknowledged once all earlier pages are stored. The source sends nothing here that must be
+//! ordered relative to another connection.
 
-use super::MigrationTarget;
-use super::store::StoreCommand;
-use super::stream::{read_start, respond};
-use crate::rpc::{self, ResponseSender, ResponseStream};
-use crate::transfer::decode;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_model::NodeName;
 use dray_model::ids::{Epoch, InstanceId, MigrationId};
 use dray_model::migration::Side;
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStored, migrate_response};
-use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-/// How long an additional migration connection waits for the first memory pages to arrive on the main
-/// connection, which creates the store for them.
+use super::MigrationTarget;
+use super::store::StoreCommand;
+use super::stream::{read_start, respond};
+use crate::rpc::{self, ResponseSender, ResponseStream};
+use crate::transfer::decode;
+
+/// How long an additional migration connection waits for the first memory pages to arrive on the
+/// main connection, which creates the store for them.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type StoreSender = mpsc::Sender<StoreCommand>;
 
-/// Handles an additional, parallel stream of memory pages from the source node of a running migration.
+/// Handles an additional, parallel stream of memory pages from the source node of a running
+/// migration.
 pub(crate) async fn receive(
     target: MigrationTarget,
     source: NodeName,
@@ -46,8 +50,8 @@ pub(crate) async fn receive(
     Ok(receiver.into())
 }
 
-/// Looks up, in this node's assignment (desired state), the task instance that the node `source` is migrating
-/// here.
+/// Looks up, in this node's assignment (desired state), the task instance that the node `source` is
+/// migrating here.
 fn incoming(
     target: &MigrationTarget,
     source: &NodeName,
@@ -57,8 +61,9 @@ fn incoming(
     let assignment = target.node.assignment();
     let assigned = assignment.migrations.get(&migration).filter(|m| m.side == Side::Target);
     let assigned = assigned.filter(|m| m.peer == *source && m.task.epoch == epoch);
-    let assigned = assigned
-        .ok_or_else(|| Status::permission_denied(format!("{source} is not the source of {migration}")))?;
+    let assigned = assigned.ok_or_else(|| {
+        Status::permission_denied(format!("{source} is not the source of {migration}"))
+    })?;
     Ok(assigned.task.instance())
 }
 
@@ -66,7 +71,9 @@ async fn wait_for_store(target: &MigrationTarget, id: &InstanceId) -> Result<Sto
     let mut stores = target.stores.subscribe();
     let found = timeout(STORE_TIMEOUT, stores.wait_for(|stores| stores.contains_key(id))).await;
     let commands = found.ok().and_then(Result::ok).and_then(|stores| stores.get(id).cloned());
-    commands.ok_or_else(|| Status::failed_precondition(format!("this node is not receiving memory for {id}")))
+    commands.ok_or_else(|| {
+        Status::failed_precondition(format!("this node is not receiving memory for {id}"))
+    })
 }
 
 async fn receive_pages(
@@ -76,7 +83,9 @@ async fn receive_pages(
 ) -> Result<()> {
     let over = || anyhow!("this node no longer accepts memory pages for the migration");
     // The source closes the connection after the last round.
-    while let Some(request) = requests.message().await.context("lost connection to the migration source")? {
+    while let Some(request) =
+        requests.message().await.context("lost connection to the migration source")?
+    {
         match request.message {
             Some(Message::Pages(pages)) => {
                 let pages = tokio::task::block_in_place(|| decode(pages))?;
@@ -86,7 +95,8 @@ async fn receive_pages(
                 let (done, settled) = oneshot::channel();
                 commands.send(StoreCommand::Barrier(done)).await.map_err(|_| over())?;
                 settled.await.map_err(|_| over())?;
-                let stored = MigrateStored { round: round.number, position: 0, pre_restore_failure: None };
+                let stored =
+                    MigrateStored { round: round.number, position: 0, pre_restore_failure: None };
                 respond(responses, migrate_response::Message::Stored(stored)).await;
             }
             other => bail!("unexpected message on a memory stream: {other:?}"),

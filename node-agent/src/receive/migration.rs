@@ -1,12 +1,23 @@
-//! Receives a task from a migration source, restores it, and keeps it frozen until the migration commits or
-//! aborts.
+//! Receives a task from a migration source, restores it, and keeps it frozen until the migration
+//! commits or aborts.
 //!
 //! ```text
 //! Start -> (authorized by the node loop) -> memory and archives -> End -> received -> restore -> frozen
 //! ```
 //!
-//! Errors are reported to the node's event loop, which requests an abort. They are also sent to the source,
-//! so that both sides report the same reason.
+//! Errors are reported to the node's event loop, which requests an abort. They are also sent to the
+//! source, so that both sides report the same reason.
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::versions::{TransferPeer, VersionRange, negotiate};
+use dray_model::NodeName;
+use dray_model::assignment::VolumeAction;
+use dray_model::ids::MigrationId;
+use dray_model::migration::{MigrationStep, Side};
+use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
+use tokio::sync::{mpsc, oneshot};
+use tonic::{Status, Streaming};
 
 use super::MigrationTarget;
 use super::filesystems::{IncomingFilesystems, mounts_to_take, why_devices_change};
@@ -23,16 +34,6 @@ use crate::machine::Machine;
 use crate::rpc::{ResponseSender, ResponseStream};
 use crate::transfer::clock::Stopwatch;
 use crate::transfer::versions;
-use anyhow::{Context as _, Result, anyhow, ensure};
-use dray_agent_core::InstanceEvent;
-use dray_agent_core::versions::{TransferPeer, VersionRange, negotiate};
-use dray_model::NodeName;
-use dray_model::assignment::VolumeAction;
-use dray_model::ids::MigrationId;
-use dray_model::migration::{MigrationStep, Side};
-use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, migrate_response};
-use tokio::sync::{mpsc, oneshot};
-use tonic::{Status, Streaming};
 
 /// What the source sends.
 struct Requests {
@@ -40,7 +41,8 @@ struct Requests {
     pages: IncomingPages,
 }
 
-/// Handles the stream from a migration source, provided that this node is prepared for the migration.
+/// Handles the stream from a migration source, provided that this node is prepared for the
+/// migration.
 pub(crate) async fn receive(
     target: MigrationTarget,
     source: NodeName,
@@ -63,10 +65,19 @@ pub(crate) async fn receive(
         let task = &incoming.migration.task;
         let volumes = task.volumes.clone();
         let verify = Some(incoming.migration.params.verify);
-        let task =
-            IncomingTask { id, ip: task.ip, previous_first_id: None, needs, identity, volumes, verify };
+        let task = IncomingTask {
+            id,
+            ip: task.ip,
+            previous_first_id: None,
+            needs,
+            identity,
+            volumes,
+            verify,
+        };
         match run_migration(&target, &incoming, task, requests, &responses).await {
-            Ok(steps) => target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await,
+            Ok(steps) => {
+                target.node.send_event(&incoming.id, InstanceEvent::Restored { steps }).await
+            }
             Err(error) => {
                 tracing::warn!(instance = %incoming.id, "failed to receive migration: {error:#}");
                 let reason = format!("{error:#}");
@@ -82,8 +93,8 @@ pub(crate) async fn receive(
     Ok(receiver.into())
 }
 
-/// Parses a migrating task's requirements. Fails if this node doesn't meet them or doesn't support the source
-/// node's migration protocol version.
+/// Parses a migrating task's requirements. Fails if this node doesn't meet them or doesn't support
+/// the source node's migration protocol version.
 fn check_compatibility(
     target: &MigrationTarget,
     incoming: &IncomingMigration,
@@ -93,8 +104,10 @@ fn check_compatibility(
         start.task == incoming.id.task.to_string(),
         "the source sent a task that does not belong to this migration"
     );
-    let source =
-        TransferPeer { node: &incoming.migration.peer, supported: VersionRange::only(start.version) };
+    let source = TransferPeer {
+        node: &incoming.migration.peer,
+        supported: VersionRange::only(start.version),
+    };
     negotiate(source, TransferPeer { node: &target.machine.config.name, supported: versions() })?;
     let (demand, unmet) =
         check_requirements(&target.machine, &target.node.assignment().volumes, &start.needs)?;
@@ -105,13 +118,14 @@ fn check_compatibility(
     let here = target.machine.config.first_id;
     ensure!(
         there == here,
-        "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on the source; restart the task instead"
+        "task cannot be migrated to this node: `first_id` is {here} on the target and {there} on \
+         the source; restart the task instead"
     );
     Ok(demand)
 }
 
-/// Asks the node's event loop to authorize an incoming migration. Any caller other than the migration's
-/// source gets the same error as for an unknown migration.
+/// Asks the node's event loop to authorize an incoming migration. Any caller other than the
+/// migration's source gets the same error as for an unknown migration.
 async fn authorize(
     target: &MigrationTarget,
     migration: MigrationId,
@@ -138,7 +152,8 @@ async fn run_migration(
     let (registered_tx, registered_rx) = oneshot::channel();
     let mut ready =
         PreparedRestore::new(target, &incoming.id, &incoming.migration.task, registered_rx).await?;
-    // The node's event loop already knows the incoming task, so its exit can be reported from now on.
+    // The node's event loop already knows the incoming task, so its exit can be reported from now
+    // on.
     let _ = registered_tx.send(());
     let done = tokio::select! {
         // On cancellation, any partial work is removed along with the instance.
@@ -182,7 +197,10 @@ async fn receive_and_restore(
     Ok(clock.steps)
 }
 
-fn create_filesystems(target: &MigrationTarget, task: &IncomingTask) -> Result<IncomingFilesystems> {
+fn create_filesystems(
+    target: &MigrationTarget,
+    task: &IncomingTask,
+) -> Result<IncomingFilesystems> {
     let machine = &target.machine;
     if let Some(mounts) = mounts_to_take(machine, &task.identity)? {
         let copies = &target.node.assignment().volumes;
@@ -193,7 +211,10 @@ fn create_filesystems(target: &MigrationTarget, task: &IncomingTask) -> Result<I
         return IncomingFilesystems::take_over(machine, &task.id, mounts);
     }
 
-    let files = IncomingFilesystems::create(target, task, why_devices_change(machine, &task.identity)?)?;
-    task.identity.admit_migration(files.renumbering).context("task cannot be migrated to this node")?;
+    let files =
+        IncomingFilesystems::create(target, task, why_devices_change(machine, &task.identity)?)?;
+    task.identity
+        .admit_migration(files.renumbering)
+        .context("task cannot be migrated to this node")?;
     Ok(files)
 }

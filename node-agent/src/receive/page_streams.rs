@@ -42,7 +42,8 @@ impl PageStreams {
     }
 
     async fn deliver(&self, connection: Connection) -> Result<()> {
-        let Ok(Peer::Node(source)) = connection.peer().as_ref().map(|certificate| certificate.peer.clone())
+        let Ok(Peer::Node(source)) =
+            connection.peer().as_ref().map(|certificate| certificate.peer.clone())
         else {
             bail!("the caller is not a node");
         };
@@ -52,7 +53,11 @@ impl PageStreams {
         Ok(())
     }
 
-    fn claim(&self, migration: MigrationId, source: &NodeName) -> Result<oneshot::Sender<PageStreamReader>> {
+    fn claim(
+        &self,
+        migration: MigrationId,
+        source: &NodeName,
+    ) -> Result<oneshot::Sender<PageStreamReader>> {
         let waiting = self.0.lock().remove(&(migration, source.clone()));
         waiting.with_context(|| format!("{source} is not the source of {migration}"))
     }
@@ -63,9 +68,9 @@ impl IncomingPages {
     pub(super) async fn next(&mut self) -> Result<Option<Pages>> {
         let stream = match &mut self.stream {
             Some(stream) => stream,
-            None => self
-                .stream
-                .insert(timeout(STALL_TIMEOUT, &mut self.arrival).await.context("no page stream")??),
+            None => self.stream.insert(
+                timeout(STALL_TIMEOUT, &mut self.arrival).await.context("no page stream")??,
+            ),
         };
         stream.next().await.context("the page stream has failed")
     }

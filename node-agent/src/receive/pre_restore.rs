@@ -1,7 +1,7 @@
 //! The target's side of a pre-restore: a thread that builds the task's copy from updates and pages.
 //!
-//! A failure kills the copy and nothing else. The source learns of it at the end of the round, and may
-//! go on with CRIU.
+//! A failure kills the copy and nothing else. The source learns of it at the end of the round, and
+//! may go on with CRIU.
 
 mod pinned;
 
@@ -56,7 +56,11 @@ pub(crate) struct PreRestore {
 
 enum Phase {
     Unused,
-    Building { commands: mpsc::Sender<Command>, work: JoinHandle<Result<OutgoingBuffer>>, _cancel: DropGuard },
+    Building {
+        commands: mpsc::Sender<Command>,
+        work: JoinHandle<Result<OutgoingBuffer>>,
+        _cancel: DropGuard,
+    },
     Failed(String),
 }
 
@@ -114,7 +118,10 @@ impl PreRestore {
 
     pub(super) async fn chunk(&mut self, chunk: MigrateChunk) -> Result<()> {
         self.partial_update.extend_from_slice(&decompress(chunk.coding, chunk.data, CHUNK_BYTES)?);
-        ensure!(self.partial_update.len() <= UPDATE_BYTES_MAX, "the source sent too large an update");
+        ensure!(
+            self.partial_update.len() <= UPDATE_BYTES_MAX,
+            "the source sent too large an update"
+        );
         if !chunk.last {
             return Ok(());
         }
@@ -145,7 +152,9 @@ impl PreRestore {
     pub(super) async fn complete(&mut self) -> Result<OutgoingBuffer> {
         let state = self.state.take().context("the source has not described the frozen task")?;
         self.put(Command::Complete(state)).await;
-        self.join().await.map_err(|error| anyhow!("pre-restore failed: {error:#}; try `--engine criu`"))
+        self.join()
+            .await
+            .map_err(|error| anyhow!("pre-restore failed: {error:#}; try `--engine criu`"))
     }
 
     fn begin(&mut self, first: Update) -> Result<()> {
@@ -258,7 +267,9 @@ impl Builder {
         let mut pinned = BTreeMap::new();
         for (&number, Container { bundle, .. }) in containers {
             let mut paths = PinnedPaths::new(machine, bundle, self.permits.is_empty());
-            paths.add(bundle.spec.mounts().iter().flatten().map(|mount| mount.destination().as_path()))?;
+            paths.add(
+                bundle.spec.mounts().iter().flatten().map(|mount| mount.destination().as_path()),
+            )?;
             pinned.insert(number, paths);
         }
 
@@ -294,7 +305,9 @@ impl Builder {
     }
 
     fn wait_for_pages(&self, stream: &mut IncomingPages) -> Result<Option<Pages>> {
-        self.runtime.block_on(self.cancel.run_until_cancelled(stream.next())).context("migration canceled")?
+        self.runtime
+            .block_on(self.cancel.run_until_cancelled(stream.next()))
+            .context("migration canceled")?
     }
 
     fn write_series(
@@ -326,14 +339,18 @@ impl Builder {
         let Self { machine, containers, permits, .. } = self;
         let inits = copy.inits();
         for (number, Container { bundle, .. }) in containers {
-            machine.runtime.attach_volumes(bundle, inits[number]).context("failed to mount the volumes")?;
+            machine
+                .runtime
+                .attach_volumes(bundle, inits[number])
+                .context("failed to mount the volumes")?;
         }
 
         let shares_files = !permits.is_empty();
         let mut deferred_locks = if shares_files { state.take_locks() } else { BTreeMap::new() };
         with_permits(permits, || Ok(copy.complete(&state)?))?;
 
-        // The main container goes last: once it is held, a restarted agent takes the task for restored.
+        // The main container goes last: once it is held, a restarted agent takes the task for
+        // restored.
         for (number, Container { member, bundle, .. }) in containers.iter().rev() {
             if self.verify == Verification::Contents {
                 verify::compare(
@@ -343,7 +360,9 @@ impl Builder {
                     shares_files,
                 )?;
             }
-            machine.runtime.adopt_blank(bundle, deferred_locks.remove(number).unwrap_or_default())?;
+            machine
+                .runtime
+                .adopt_blank(bundle, deferred_locks.remove(number).unwrap_or_default())?;
         }
         Ok(())
     }

@@ -1,12 +1,8 @@
 //! Resumes a restored container once this node owns the task.
 
-use super::MigrationTarget;
-use crate::instance::{
-    active_containers, find, live, remove_dump, restore_cpu_limits, restore_io_limits, restore_limits, trees,
-};
-use crate::lifecycle::{self, PacketBuffers};
-use crate::machine::Machine;
-use crate::transfer::clock::step;
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result, bail};
 use dray_agent_core::InstanceEvent;
 use dray_linux::clock::unix_us;
@@ -16,10 +12,19 @@ use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
 use dray_model::task::Exit;
-use dray_runtime::{Adopted, Container, ContainerPhase, Handover, ProcessHandle, RestoreHook, ShimEvent};
-use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use dray_runtime::{
+    Adopted, Container, ContainerPhase, Handover, ProcessHandle, RestoreHook, ShimEvent,
+};
 use tokio::time::timeout;
+
+use super::MigrationTarget;
+use crate::instance::{
+    active_containers, find, live, remove_dump, restore_cpu_limits, restore_io_limits,
+    restore_limits, trees,
+};
+use crate::lifecycle::{self, PacketBuffers};
+use crate::machine::Machine;
+use crate::transfer::clock::step;
 
 /// Timeout for a restored container to reach the running state after it is told to resume.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
@@ -31,8 +36,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying to resume a restored container. Short, because its clients are waiting.
 pub(crate) const RELEASE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Number of attempts to connect a restored container to the network before the whole resume fails and is
-/// retried.
+/// Number of attempts to connect a restored container to the network before the whole resume fails
+/// and is retried.
 const CONNECT_ATTEMPTS: u32 = 5;
 
 /// Resumes a restored container and returns the outcome as an event.
@@ -46,8 +51,8 @@ pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> Instan
     match released.await {
         Ok(frozen_us) => {
             let step = step(Side::Target, "resume", started_us, started.elapsed());
-            let freeze_us =
-                frozen_us.map_or(0, |frozen_us| (started_us + step.took_us).saturating_sub(frozen_us));
+            let freeze_us = frozen_us
+                .map_or(0, |frozen_us| (started_us + step.took_us).saturating_sub(frozen_us));
             tokio::join!(sync_files(&target.machine, id), remove_dump(&target.machine, id));
             InstanceEvent::Released { steps: vec![step], freeze_us }
         }
@@ -63,9 +68,12 @@ pub(crate) async fn release(target: &MigrationTarget, id: &InstanceId) -> Instan
     }
 }
 
-/// Returns the exit status and reason of a restored container, or `None` if it hasn't exited or its state is
-/// unknown.
-pub(super) async fn exit_status(machine: &Machine, id: &InstanceId) -> Option<(Exit, Option<String>)> {
+/// Returns the exit status and reason of a restored container, or `None` if it hasn't exited or its
+/// state is unknown.
+pub(super) async fn exit_status(
+    machine: &Machine,
+    id: &InstanceId,
+) -> Option<(Exit, Option<String>)> {
     let state = match timeout(RESUME_TIMEOUT, find(machine, id)).await {
         // An unresponsive shim may still be running the container.
         Err(_) => return None,
@@ -96,12 +104,14 @@ pub(super) async fn try_release(
             if machine.config.hand_over_mounts {
                 take_locks(machine, id)?;
             }
-            // All containers resume together. The main container goes last: while it is still held, a
-            // restarted agent releases all of them.
+            // All containers resume together. The main container goes last: while it is still held,
+            // a restarted agent releases all of them.
             let mut released = Vec::new();
             for member in members.iter().rev() {
                 let (container, _) = live(machine, member)?;
-                if container.lease(lease)?.held == Some(RestoreHook::PostRestore) && !member.is_main() {
+                if container.lease(lease)?.held == Some(RestoreHook::PostRestore)
+                    && !member.is_main()
+                {
                     container.reply_to_hook(RestoreHook::PostRestore, true)?;
                 }
                 released.push(container);
@@ -116,8 +126,8 @@ pub(super) async fn try_release(
     };
     // The container's sockets are restored, so no packet will trigger a TCP reset.
     match packets {
-        // Resume and connect concurrently, since both take time. Outgoing packets are buffered until the
-        // container is connected.
+        // Resume and connect concurrently, since both take time. Outgoing packets are buffered
+        // until the container is connected.
         Some(packets) => {
             let (resumed, connected) =
                 tokio::join!(resume, connect(&target.machine, id, task.ip, Some(packets)));
@@ -154,22 +164,24 @@ fn take_locks(machine: &Machine, id: &InstanceId) -> Result<()> {
     Ok(())
 }
 
-/// Unblocks the container's loopback interface, which stays blocked if the agent was killed during the
-/// restore.
+/// Unblocks the container's loopback interface, which stays blocked if the agent was killed during
+/// the restore.
 async fn open_loopback(machine: &Machine, id: &InstanceId) -> Result<()> {
     let open = |machine: &Machine, id: &InstanceId| {
         let init = live(machine, id)?.1.init.context("the container has no init process")?;
         let init = ProcessHandle::open(init)?.context("the container has exited")?;
-        loopback::unblock(init.open_netns()?).context("failed to unblock the container's loopback interface")
+        loopback::unblock(init.open_netns()?)
+            .context("failed to unblock the container's loopback interface")
     };
     machine.blocking_for(id, open).await
 }
 
-/// Syncs a migrated container's files to disk. Data that the container fsynced on the source node must be
-/// durable on the target before the migration completes.
+/// Syncs a migrated container's files to disk. Data that the container fsynced on the source node
+/// must be durable on the target before the migration completes.
 async fn sync_files(machine: &Machine, id: &InstanceId) {
-    let synced = machine
-        .blocking_for(id, |machine, id| trees(machine, id)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?)));
+    let synced = machine.blocking_for(id, |machine, id| {
+        trees(machine, id)?.iter().try_for_each(|(_, dir)| Ok(sync(dir)?))
+    });
     if let Err(error) = synced.await {
         tracing::error!(instance = %id, "failed to sync container files: {error:#}");
     }
@@ -198,8 +210,8 @@ async fn connect(
     Ok(())
 }
 
-/// Unblocks traffic to and from a container. Retries on failure, because a running container must be
-/// reachable.
+/// Unblocks traffic to and from a container. Retries on failure, because a running container must
+/// be reachable.
 async fn unblock_traffic(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<()> {
     let network = machine.network()?;
     for tried in 1.. {
@@ -218,8 +230,8 @@ async fn unblock_traffic(machine: &Machine, name: &str, ip: Ipv4Addr) -> Result<
     Ok(())
 }
 
-/// Lets CRIU resume the container and waits until it is running. Returns at once if an earlier attempt
-/// already resumed it.
+/// Lets CRIU resume the container and waits until it is running. Returns at once if an earlier
+/// attempt already resumed it.
 fn run(container: &Container) -> Result<()> {
     let mut events = container.events()?;
     let deadline = Instant::now() + RESUME_TIMEOUT;

@@ -1,14 +1,16 @@
 //! Checks whether this node meets the requirements of an incoming task.
 
-use crate::instance::{TaskDemand, dump_free_bytes, local_volume};
-use crate::machine::Machine;
+use std::collections::BTreeMap;
+use std::fmt;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_migration::preflight::{Blocker, TargetCapacity, TargetResource};
 use dray_model::VolumeDir;
 use dray_model::assignment::VolumeAction;
 use dray_model::node::is_older;
-use std::collections::BTreeMap;
-use std::fmt;
+
+use crate::instance::{TaskDemand, dump_free_bytes, local_volume};
+use crate::machine::Machine;
 
 /// Why this node can't accept a task.
 pub(crate) enum UnmetRequirement {
@@ -21,7 +23,9 @@ pub(crate) enum UnmetRequirement {
 impl fmt::Display for UnmetRequirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Blocker(need @ Blocker::InsufficientCapacity { of: TargetResource::Disk, .. }) => {
+            Self::Blocker(
+                need @ Blocker::InsufficientCapacity { of: TargetResource::Disk, .. },
+            ) => {
                 write!(f, "{need} (excluding the space reserved by `limits.disk_reserve`)")
             }
             Self::Blocker(need) => write!(f, "{need}"),
@@ -36,8 +40,8 @@ impl fmt::Display for UnmetRequirement {
     }
 }
 
-/// Parses a task's requirements as serialized by the migration's source node. Returns them along with those
-/// that this node doesn't meet.
+/// Parses a task's requirements as serialized by the migration's source node. Returns them along
+/// with those that this node doesn't meet.
 pub(crate) fn check_requirements(
     machine: &Machine,
     copies: &BTreeMap<VolumeDir, VolumeAction>,
@@ -46,7 +50,8 @@ pub(crate) fn check_requirements(
     let demand: TaskDemand =
         serde_json::from_slice(needs).context("failed to parse the task's requirements")?;
     let TaskDemand { ref needs, written_bytes, .. } = demand;
-    let mut offer = TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
+    let mut offer =
+        TargetCapacity::measure(needs, &machine.config.data_dir, dump_free_bytes(machine)?)?;
     offer.disk_bytes = offer.disk_bytes.saturating_sub(machine.limits.reserve.bytes)
         + stored_volume_bytes(machine, copies, &demand);
     offer.memory_bytes = offer.memory_bytes.min(free_task_memory(machine)?);
@@ -95,8 +100,8 @@ pub(super) fn free_task_memory(machine: &Machine) -> Result<u64> {
     Ok(limit_bytes.saturating_sub(usage.anonymous_bytes + shared_bytes))
 }
 
-/// Returns a migration blocker if this node's CRIU is older than the source node's. The scheduler applies the
-/// same rule when it picks a target.
+/// Returns a migration blocker if this node's CRIU is older than the source node's. The scheduler
+/// applies the same rule when it picks a target.
 fn older_criu(here: &str, source: String) -> Option<Blocker> {
     is_older(here, &source).then(|| Blocker::OlderCriu { source, target: here.to_owned() })
 }
@@ -107,11 +112,13 @@ mod tests {
 
     #[test]
     fn older_criu_blocks_migration() {
-        let message = |here, source: &str| older_criu(here, source.into()).map(|blocker| blocker.to_string());
+        let message =
+            |here, source: &str| older_criu(here, source.into()).map(|blocker| blocker.to_string());
         assert_eq!(message("4.2", "4.2.1"), None);
         assert!(
-            message("4.1.1", "4.2")
-                .is_some_and(|message| message.contains("CRIU 4.1.1 is older than the source's 4.2"))
+            message("4.1.1", "4.2").is_some_and(
+                |message| message.contains("CRIU 4.1.1 is older than the source's 4.2")
+            )
         );
     }
 }

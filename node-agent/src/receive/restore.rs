@@ -1,5 +1,24 @@
 //! Restores a task from the received data and leaves it frozen.
 
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::counters::Totals;
+use dray_migration::sockets::wake_local_senders;
+use dray_migration::{SealedStore, loopback};
+use dray_model::assignment::TaskAssignment;
+use dray_model::floating_ip::FloatingIp;
+use dray_model::ids::InstanceId;
+use dray_network::{IncomingBuffer, NetNs, OutgoingBuffer, add_loopback_address};
+use dray_runtime::{Adopted, Container, ProcessHandle, RestoreHook, ShimEvent};
+use futures::future::try_join_all;
+use tokio::sync::{broadcast, oneshot};
+use tokio::time::timeout;
+
 use super::MigrationTarget;
 use super::fetch::fetch;
 use super::inbox::ReceivedTask;
@@ -13,42 +32,26 @@ use crate::machine::{Machine, blocking};
 use crate::probe::{save_health, task_health};
 use crate::transfer::TaskMetadata;
 use crate::transfer::clock::Stopwatch;
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use dray_agent_core::InstanceEvent;
-use dray_agent_core::counters::Totals;
-use dray_migration::sockets::wake_local_senders;
-use dray_migration::{SealedStore, loopback};
-use dray_model::assignment::TaskAssignment;
-use dray_model::floating_ip::FloatingIp;
-use dray_model::ids::InstanceId;
-use dray_network::{IncomingBuffer, NetNs, OutgoingBuffer, add_loopback_address};
-use dray_runtime::{Adopted, Container, ProcessHandle, RestoreHook, ShimEvent};
-use futures::future::try_join_all;
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{broadcast, oneshot};
-use tokio::time::timeout;
 
 /// Timeout for the restore of a task, unless its `maxDowntime` is longer.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(240);
 /// Timeout for a container's shim (parent process) to report why a CRIU restore failed.
 const FAILURE_REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A CRIU restore that is prepared while the task still runs on the migration's source node, to keep the
-/// freeze time short.
+/// A CRIU restore that is prepared while the task still runs on the migration's source node, to
+/// keep the freeze time short.
 pub(crate) struct PreparedRestore {
     target: MigrationTarget,
     id: InstanceId,
     ip: Ipv4Addr,
-    /// A secondary IP address, reachable only from within the task. Needed to restore another task's
-    /// checkpoint, whose sockets may be bound to that task's address.
+    /// A secondary IP address, reachable only from within the task. Needed to restore another
+    /// task's checkpoint, whose sockets may be bound to that task's address.
     pub(super) secondary_ip: Option<Ipv4Addr>,
     floating_ip: Option<FloatingIp>,
     container: Container,
     events: broadcast::Receiver<Arc<ShimEvent>>,
-    /// The task's sidecars, filled in once the migration's source reports which of them are running.
+    /// The task's sidecars, filled in once the migration's source reports which of them are
+    /// running.
     sidecars: Vec<Sidecar>,
     /// Whether the containers share a PID namespace.
     share_processes: bool,
@@ -66,8 +69,8 @@ struct Sidecar {
 }
 
 impl PreparedRestore {
-    /// Connects to the main container's shim, which is waiting to restore the task. The container's exit is
-    /// not reported until `registered` fires.
+    /// Connects to the main container's shim, which is waiting to restore the task. The container's
+    /// exit is not reported until `registered` fires.
     pub(crate) async fn new(
         target: &MigrationTarget,
         id: &InstanceId,
@@ -111,8 +114,8 @@ impl PreparedRestore {
         self.target.machine.blocking_for(&self.id, start).await
     }
 
-    /// Gives the incoming task CPU priority. Called just before the source node freezes the task: the
-    /// setup is too slow to do during the freeze, but must not stay in effect for long.
+    /// Gives the incoming task CPU priority. Called just before the source node freezes the task:
+    /// the setup is too slow to do during the freeze, but must not stay in effect for long.
     pub(crate) async fn prepare_for_freeze(&mut self) {
         if self.priority.is_some() {
             return;
@@ -130,12 +133,12 @@ impl PreparedRestore {
         self.priority = None;
     }
 
-    /// Starts buffering the packets that this node sends to the task, once the migration's source has frozen
-    /// it. Starting earlier would hold back packets from the task while it still runs.
+    /// Starts buffering the packets that this node sends to the task, once the migration's source
+    /// has frozen it. Starting earlier would hold back packets from the task while it still runs.
     pub(crate) async fn on_source_frozen(&mut self) -> Result<()> {
         if let Some(incoming) = self.incoming.as_ref().filter(|_| !self.buffering) {
-            // Set the flag first: if the migration is canceled during the kernel call, the packets must still
-            // be released.
+            // Set the flag first: if the migration is canceled during the kernel call, the packets
+            // must still be released.
             self.buffering = true;
             self.target.machine.network()?.start_buffering_incoming(incoming).await?;
             self.target.machine.failpoint("target-holding").await?;
@@ -145,7 +148,11 @@ impl PreparedRestore {
 
     /// Restores the task. On return the task is frozen and has not executed any code.
     #[tracing::instrument(level = "debug", skip_all, fields(instance = %self.id))]
-    pub(crate) async fn restore(&mut self, mut received: ReceivedTask, clock: &mut Stopwatch) -> Result<()> {
+    pub(crate) async fn restore(
+        &mut self,
+        mut received: ReceivedTask,
+        clock: &mut Stopwatch,
+    ) -> Result<()> {
         self.on_source_frozen().await?;
         self.register_sidecars(&received.metadata)?;
 
@@ -164,7 +171,11 @@ impl PreparedRestore {
         self.continue_totals(received.metadata.totals);
         if let Some(health) = received.metadata.health {
             save_health(&target.machine, id, &health);
-            let all = if self.sidecars.is_empty() { health.status } else { task_health(&target.machine, id) };
+            let all = if self.sidecars.is_empty() {
+                health.status
+            } else {
+                task_health(&target.machine, id)
+            };
             target.node.send_event(id, InstanceEvent::HealthChanged(all)).await;
         }
         let incoming = self.incoming.take().context("the task was already restored")?;
@@ -175,12 +186,18 @@ impl PreparedRestore {
 
     fn max_downtime(&self) -> Duration {
         let assignment = self.target.node.assignment();
-        let migration = assignment.migrations.values().find(|migration| migration.task.instance() == self.id);
-        Duration::from_millis(migration.and_then(|migration| migration.params.max_downtime_ms).unwrap_or(0))
+        let migration =
+            assignment.migrations.values().find(|migration| migration.task.instance() == self.id);
+        Duration::from_millis(
+            migration.and_then(|migration| migration.params.max_downtime_ms).unwrap_or(0),
+        )
     }
 
     /// Returns the PID of the task's init, and the packets that the task has sent.
-    async fn complete_pre_restore(&mut self, received: &mut ReceivedTask) -> Result<(i32, OutgoingBuffer)> {
+    async fn complete_pre_restore(
+        &mut self,
+        received: &mut ReceivedTask,
+    ) -> Result<(i32, OutgoingBuffer)> {
         self.target.machine.failpoint("target-joining").await?;
         let (outgoing, ()) = tokio::try_join!(
             received.pre_restore.complete(),
@@ -213,9 +230,13 @@ impl PreparedRestore {
             Err(error) => return Err(failure_reason(&mut self.events).await.unwrap_or(error)),
         };
         clock.lap("restore namespaces");
-        let joined =
-            connect_namespace(&target.machine, id, (self.ip, self.floating_ip, self.secondary_ip), &init)
-                .await;
+        let joined = connect_namespace(
+            &target.machine,
+            id,
+            (self.ip, self.floating_ip, self.secondary_ip),
+            &init,
+        )
+        .await;
         clock.lap("connect");
         let continued = async {
             let outgoing = joined?;
@@ -249,40 +270,43 @@ impl PreparedRestore {
             if let Some(Err(error)) =
                 carried.map(|carried| continue_totals(&self.target.machine, member, carried))
             {
-                tracing::warn!(instance = %member, "the container's metrics start from zero: {error:#}");
+                tracing::warn!(
+                    instance = %member,
+                    "the container's metrics start from zero: {error:#}"
+                );
             }
         }
     }
 
-    /// Applies the migration source's metadata about the task's sidecars and init containers, and starts
-    /// watching those that will be restored.
+    /// Applies the migration source's metadata about the task's sidecars and init containers, and
+    /// starts watching those that will be restored.
     fn register_sidecars(&mut self, metadata: &TaskMetadata) -> Result<()> {
         let machine = &self.target.machine;
         for member in list_containers(machine, &self.id)?.into_iter().skip(1) {
-            let reported = metadata
-                .secondary_containers
-                .get(&member.name)
-                .with_context(|| format!("the migration source has no container {}", member.name))?;
+            let reported = metadata.secondary_containers.get(&member.name).with_context(|| {
+                format!("the migration source has no container {}", member.name)
+            })?;
             if let Some(finished) = &reported.finished {
                 member.record_finished(machine, finished)?;
-                // Release the waiting CRIU. An init container has neither a shim nor a CRIU process on the
-                // target.
+                // Release the waiting CRIU. An init container has neither a shim nor a CRIU process
+                // on the target.
                 let _none = live(machine, &member).map(|(container, _)| container.release());
                 continue;
             }
             for health in reported.health.iter() {
                 save_health(machine, &member, health);
             }
-            let (container, _) = live(machine, &member).map_err(|error| member.error_context(error))?;
+            let (container, _) =
+                live(machine, &member).map_err(|error| member.error_context(error))?;
             let events = watch_sidecar(&self.target.lifecycle, member.clone(), &container)?;
             self.sidecars.push(Sidecar { member, container, events });
         }
         Ok(())
     }
 
-    /// Waits until the processes of all containers are restored. In a shared PID namespace the sidecars are
-    /// restored only now, one at a time, because a helper process of one CRIU could take a PID that another
-    /// CRIU needs.
+    /// Waits until the processes of all containers are restored. In a shared PID namespace the
+    /// sidecars are restored only now, one at a time, because a helper process of one CRIU could
+    /// take a PID that another CRIU needs.
     async fn await_processes(&mut self, mut memory: BTreeMap<u32, SealedStore>) -> Result<()> {
         let main = wait_for_hook(&mut self.events, RestoreHook::PostRestore);
         if !self.share_processes {
@@ -297,10 +321,10 @@ impl PreparedRestore {
         Ok(())
     }
 
-    /// Checks that CRIU is still waiting in its last hook with the restored task frozen. This is the last
-    /// check before the migration commits, so it queries the container's shim directly instead of relying on
-    /// events that may not have arrived yet. Returns how long verifying the restored processes took, in
-    /// microseconds.
+    /// Checks that CRIU is still waiting in its last hook with the restored task frozen. This is
+    /// the last check before the migration commits, so it queries the container's shim directly
+    /// instead of relying on events that may not have arrived yet. Returns how long verifying the
+    /// restored processes took, in microseconds.
     pub(crate) async fn ensure_held(&mut self) -> Result<u64> {
         for Sidecar { member, container, .. } in &self.sidecars {
             let container = container.clone();
@@ -352,7 +376,8 @@ async fn start_restore(container: &Container, memory: Option<SealedStore>) -> Re
     blocking(restore).await.map(drop)
 }
 
-/// Connects the restored network namespace, with external traffic and the loopback interface still blocked.
+/// Connects the restored network namespace, with external traffic and the loopback interface still
+/// blocked.
 async fn connect_namespace(
     machine: &Machine,
     id: &InstanceId,
@@ -365,13 +390,15 @@ async fn connect_namespace(
     connect(machine, id, (ip, floating_ip), init).await?;
     if let Some(secondary_ip) = secondary_ip {
         let added = add_loopback_address(&NetNs::from(netns_of(init)?), secondary_ip).await;
-        added.with_context(|| format!("failed to add secondary address {secondary_ip} to the container"))?;
+        added.with_context(|| {
+            format!("failed to add secondary address {secondary_ip} to the container")
+        })?;
     }
     Ok(machine.network()?.buffer_outgoing(&id.to_string()).await?)
 }
 
-/// Looks up which nodes host the TCP peers of a restored task, so that its first packets need not wait for
-/// that. Runs in the background while the migration commits.
+/// Looks up which nodes host the TCP peers of a restored task, so that its first packets need not
+/// wait for that. Runs in the background while the migration commits.
 fn resolve_peers(machine: &Machine, pid: i32) {
     let machine = machine.clone();
     tokio::task::spawn_blocking(move || {
@@ -379,14 +406,15 @@ fn resolve_peers(machine: &Machine, pid: i32) {
         if let Err(error) = asked {
             tracing::debug!(
                 pid,
-                "failed to resolve the peers of a restored task; its first packets will be delayed: {error:#}"
+                "failed to resolve the peers of a restored task; its first packets will be \
+                 delayed: {error:#}"
             );
         }
     });
 }
 
-/// Makes a restored task resume sending queued data on the TCP connections between its own processes. Runs in
-/// the background, since TCP timers would eventually do the same.
+/// Makes a restored task resume sending queued data on the TCP connections between its own
+/// processes. Runs in the background, since TCP timers would eventually do the same.
 fn wake_senders(machine: &Machine, id: &InstanceId) {
     let machine = machine.clone();
     let id = id.clone();
@@ -395,7 +423,10 @@ fn wake_senders(machine: &Machine, id: &InstanceId) {
         if let Err(error) =
             active_containers(&machine, &id).and_then(|members| members.iter().try_for_each(wake))
         {
-            tracing::debug!(instance = %id, "failed to wake local connections of a restored task: {error:#}");
+            tracing::debug!(
+                instance = %id,
+                "failed to wake local connections of a restored task: {error:#}"
+            );
         }
     });
 }
@@ -407,17 +438,25 @@ async fn continue_hook(container: &Container, hook: RestoreHook) -> Result<()> {
 
 /// Waits briefly for an event from the container's shim that explains why the CRIU restore failed.
 async fn failure_reason(events: &mut broadcast::Receiver<Arc<ShimEvent>>) -> Option<anyhow::Error> {
-    timeout(FAILURE_REASON_TIMEOUT, wait_for_hook(events, RestoreHook::PostRestore)).await.ok()?.err()
+    timeout(FAILURE_REASON_TIMEOUT, wait_for_hook(events, RestoreHook::PostRestore))
+        .await
+        .ok()?
+        .err()
 }
 
-/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports. Fails if the restore has
-/// ended.
-async fn wait_for_hook(events: &mut broadcast::Receiver<Arc<ShimEvent>>, wanted: RestoreHook) -> Result<i32> {
+/// Waits until CRIU stops in the given hook. Returns the PID that CRIU reports. Fails if the
+/// restore has ended.
+async fn wait_for_hook(
+    events: &mut broadcast::Receiver<Arc<ShimEvent>>,
+    wanted: RestoreHook,
+) -> Result<i32> {
     loop {
         match &*events.recv().await? {
             ShimEvent::Held { hook, pid } if *hook == wanted => return Ok(*pid),
             ShimEvent::RestoreFailed { message } => bail!("restore failed: {message}"),
-            ShimEvent::Exited { exit } => bail!("the restored container exited with code {}", exit.code),
+            ShimEvent::Exited { exit } => {
+                bail!("the restored container exited with code {}", exit.code)
+            }
             ShimEvent::State { .. }
             | ShimEvent::Fenced
             | ShimEvent::Unfenced

@@ -1,23 +1,29 @@
-//! Writes an incoming task's memory to page stores (per-container buffers of received memory pages), on a
-//! dedicated thread.
+//! Writes an incoming task's memory to page stores (per-container buffers of received memory
+//! pages), on a dedicated thread.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use dray_migration::PAGE_BYTES;
+use dray_migration::pages::{IncomingMemfd, PageStore};
+use dray_migration::preflight::TargetRequirements;
+use dray_model::ids::InstanceId;
+use dray_proto::internal::{
+    MigrateCarried, MigrateDrop, MigrateMemfd, MigrateMissing, MigratePages,
+};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinHandle;
 
 use super::MigrationTarget;
 use super::budget::{MemoryReservation, max_transfer_bytes};
 use super::filesystems::SpareFiles;
 use crate::instance::{InstanceContainer, list_containers};
 use crate::machine::Machine;
-use crate::transfer::{Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges};
-use anyhow::{Context as _, Result, ensure};
-use dray_migration::PAGE_BYTES;
-use dray_migration::pages::{IncomingMemfd, PageStore};
-use dray_migration::preflight::TargetRequirements;
-use dray_model::ids::InstanceId;
-use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateMemfd, MigrateMissing, MigratePages};
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::path::Path;
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinHandle;
+use crate::transfer::{
+    Pages, STORE_QUEUE_CAPACITY, announced_memfd, container_and_pid, decode, ranges,
+};
 
 /// A command for the thread that stores a migrating task's received memory pages.
 pub(crate) enum StoreCommand {
@@ -31,8 +37,8 @@ pub(crate) enum StoreCommand {
     Missing(MigrateMissing),
     /// Discard all memory pages and other state received for a process.
     Forget(u32),
-    /// Record which of a process's memory mappings are excluded from the CRIU images, because their pages are
-    /// transferred separately.
+    /// Record which of a process's memory mappings are excluded from the CRIU images, because their
+    /// pages are transferred separately.
     Carried(MigrateCarried),
     /// Create a memfd for the pages that follow.
     Memfd(MigrateMemfd),
@@ -42,8 +48,8 @@ pub(crate) enum StoreCommand {
     Stop,
 }
 
-/// The command queues of the threads that store the received memory pages of incoming migrations, by task
-/// instance.
+/// The command queues of the threads that store the received memory pages of incoming migrations,
+/// by task instance.
 pub(super) type ActiveStores = watch::Sender<BTreeMap<InstanceId, mpsc::Sender<StoreCommand>>>;
 
 /// Handle to the thread that stores a migrating task's received memory pages.
@@ -55,8 +61,8 @@ pub(super) struct PageWriter {
     _registration: StoreRegistration,
 }
 
-/// Lets a migration's additional, parallel connections find the store for its received memory pages, until
-/// dropped.
+/// Lets a migration's additional, parallel connections find the store for its received memory
+/// pages, until dropped.
 struct StoreRegistration {
     stores: ActiveStores,
     id: InstanceId,
@@ -69,7 +75,8 @@ impl Drop for StoreRegistration {
 }
 
 impl PageWriter {
-    /// Starts the thread that stores the received memory pages of a task with these declared requirements.
+    /// Starts the thread that stores the received memory pages of a task with these declared
+    /// requirements.
     pub(super) fn spawn(
         target: &MigrationTarget,
         id: &InstanceId,
@@ -81,8 +88,8 @@ impl PageWriter {
         let share = target.budget.reserve(needs_bytes)?;
         let members = list_containers(&target.machine, id)?;
         let containers = members.len() as u64;
-        // The memory usage per container is unknown, so split the reservation only if it is too small for the
-        // whole task.
+        // The memory usage per container is unknown, so split the reservation only if it is too
+        // small for the whole task.
         let divided_bytes = share.bytes / containers / PAGE_BYTES * PAGE_BYTES;
         let store_bytes = if share.bytes >= needs_bytes { share.bytes } else { divided_bytes };
         let mut memory = TaskStores {
@@ -92,7 +99,8 @@ impl PageWriter {
             spare_files,
             store_bytes,
         };
-        // The main container always gets a pager, which reports when the task has all of its memory.
+        // The main container always gets a pager, which reports when the task has all of its
+        // memory.
         memory.store(0)?;
         let (commands, mut inbox) = mpsc::channel(STORE_QUEUE_CAPACITY);
         let work = tokio::task::spawn_blocking(move || {
@@ -109,21 +117,21 @@ impl PageWriter {
         Ok(PageWriter { commands, work, _reservation: share, _registration: arriving })
     }
 
-    /// Queues a command for the thread that stores memory pages. Returns `false` if the thread has failed;
-    /// [`PageWriter::finish`] then returns the error.
+    /// Queues a command for the thread that stores memory pages. Returns `false` if the thread has
+    /// failed; [`PageWriter::finish`] then returns the error.
     pub(super) async fn put(&self, command: StoreCommand) -> bool {
         self.commands.send(command).await.is_ok()
     }
 
-    /// Waits until the thread that stores memory pages has applied all queued commands. Returns `false` if
-    /// the thread has failed.
+    /// Waits until the thread that stores memory pages has applied all queued commands. Returns
+    /// `false` if the thread has failed.
     pub(super) async fn drain(&self) -> bool {
         let (done, settled) = oneshot::channel();
         self.put(StoreCommand::Barrier(done)).await && settled.await.is_ok()
     }
 
-    /// Stops the thread that stores memory pages. Returns the received pages by container index, or the
-    /// thread's error.
+    /// Stops the thread that stores memory pages. Returns the received pages by container index, or
+    /// the thread's error.
     pub(super) async fn finish(self) -> Result<BTreeMap<u32, PageStore>> {
         // If the thread has already exited, its result has the cause.
         let _ = self.commands.send(StoreCommand::Stop).await;
@@ -137,14 +145,14 @@ struct TaskStores {
     machine: Machine,
     members: Vec<InstanceContainer>,
     spare_files: SpareFiles,
-    /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest spills to
-    /// disk.
+    /// Maximum bytes of received pages that each container's page store may keep in RAM. The rest
+    /// spills to disk.
     store_bytes: u64,
 }
 
 impl TaskStores {
-    /// Returns the store for the received memory pages of a process's container, and the process's PID within
-    /// that container.
+    /// Returns the store for the received memory pages of a process's container, and the process's
+    /// PID within that container.
     fn store(&mut self, process: u32) -> Result<(&mut PageStore, u32)> {
         let (container, pid) = container_and_pid(process);
         ensure!(
@@ -209,29 +217,37 @@ fn write(memory: &mut TaskStores, pages: Pages) -> Result<()> {
     Ok(())
 }
 
-/// Fails if the migration's source has sent far more memory than it declared, which could fill this node's
-/// disk.
-fn check_size_limit<'a>(stores: impl IntoIterator<Item = &'a PageStore>, needs_bytes: u64) -> Result<()> {
+/// Fails if the migration's source has sent far more memory than it declared, which could fill this
+/// node's disk.
+fn check_size_limit<'a>(
+    stores: impl IntoIterator<Item = &'a PageStore>,
+    needs_bytes: u64,
+) -> Result<()> {
     let bytes = stores.into_iter().map(PageStore::bytes).sum::<u64>();
     let most = max_transfer_bytes(needs_bytes);
     ensure!(
         bytes <= most,
-        "the source exceeded the limit of {most} bytes of memory for a task that declared {needs_bytes} bytes"
+        "the source exceeded the limit of {most} bytes of memory for a task that declared \
+         {needs_bytes} bytes"
     );
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_migration::{Ranges, Span};
+
+    use super::*;
 
     #[test]
     fn oversized_transfer_is_rejected() {
         let mut store = PageStore::create(&std::env::temp_dir(), 1 << 20).unwrap();
         let page = 1 << 12;
         store
-            .mark_missing(1, &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }]))
+            .mark_missing(
+                1,
+                &Ranges::from_iter([Span { start: page, end: page + (1 << 30) + 4 * page }]),
+            )
             .unwrap();
         check_size_limit([&store], page).unwrap();
         store.write(1, 1 << 40, &[1; 4096]).unwrap();

@@ -1,20 +1,23 @@
 //! Processes a migration stream, whether it comes from a source node or from a checkpoint file.
 
+use anyhow::{Context as _, Result, anyhow, bail};
+use dray_linux::clock::unix_us;
+use dray_model::ids::MigrationId;
+use dray_model::migration::Side;
+use dray_proto::internal::migrate_request::Message;
+use dray_proto::internal::{
+    MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response,
+};
+use dray_proto::status::agent_error_message;
+use futures::{Stream, StreamExt as _};
+use tonic::{Status, Streaming};
+
 use super::inbox::{Inbox, ReceivedTask};
 use super::restore::PreparedRestore;
 use super::store::StoreCommand;
 use crate::rpc::ResponseSender;
 use crate::transfer::clock::Stopwatch;
 use crate::transfer::{METADATA_ARCHIVE, PRE_RESTORE_ARCHIVE};
-use anyhow::{Context as _, Result, anyhow, bail};
-use dray_linux::clock::unix_us;
-use dray_model::ids::MigrationId;
-use dray_model::migration::Side;
-use dray_proto::internal::migrate_request::Message;
-use dray_proto::internal::{MigrateRequest, MigrateResponse, MigrateStart, MigrateStored, migrate_response};
-use dray_proto::status::agent_error_message;
-use futures::{Stream, StreamExt as _};
-use tonic::{Status, Streaming};
 
 /// A failure that the migration source reported, with its reason.
 #[derive(Debug, thiserror::Error)]
@@ -25,20 +28,27 @@ pub(super) struct SourceFailed(String);
 pub(super) async fn read_start(
     requests: &mut Streaming<MigrateRequest>,
 ) -> Result<(MigrationId, MigrateStart), Status> {
-    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
+    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message)
+    else {
         return Err(Status::invalid_argument("the first message must identify the migration"));
     };
-    Ok((start.migration.parse().map_err(|_| Status::invalid_argument("invalid migration ID"))?, start))
+    Ok((
+        start.migration.parse().map_err(|_| Status::invalid_argument("invalid migration ID"))?,
+        start,
+    ))
 }
 
-/// Sends a response to the migration's source node. A disconnected source is ignored, because the migration's
-/// outcome is decided by the commit or abort in the Raft log.
-pub(crate) async fn respond(responses: &ResponseSender<MigrateResponse>, message: migrate_response::Message) {
+/// Sends a response to the migration's source node. A disconnected source is ignored, because the
+/// migration's outcome is decided by the commit or abort in the Raft log.
+pub(crate) async fn respond(
+    responses: &ResponseSender<MigrateResponse>,
+    message: migrate_response::Message,
+) {
     let _ = responses.send(Ok(MigrateResponse { message: Some(message) })).await;
 }
 
-/// Receives all messages of a migration stream up to `End`, and writes their data where the CRIU restore
-/// expects it.
+/// Receives all messages of a migration stream up to `End`, and writes their data where the CRIU
+/// restore expects it.
 pub(crate) async fn receive_all(
     mut inbox: Inbox,
     ready: &mut PreparedRestore,
@@ -48,14 +58,15 @@ pub(crate) async fn receive_all(
 ) -> Result<ReceivedTask> {
     let mut between_rounds = true;
     loop {
-        let request = requests.next().await.context("the migration source's stream ended unexpectedly")?;
+        let request =
+            requests.next().await.context("the migration source's stream ended unexpectedly")?;
         let request = request.map_err(|status| {
             anyhow!("the migration source's stream failed: {}", agent_error_message(&status))
         })?;
         inbox.count(&request);
         if std::mem::take(&mut between_rounds) {
-            // Reset the timer for each round, so that the final timings cover only the data sent during the
-            // freeze.
+            // Reset the timer for each round, so that the final timings cover only the data sent
+            // during the freeze.
             *clock = Stopwatch::start(Side::Target);
         }
         match request.message {
@@ -70,7 +81,9 @@ pub(crate) async fn receive_all(
             }
             Some(Message::Pages(pages)) => inbox.memory(StoreCommand::Pages(pages)).await?,
             Some(Message::Drop(drop)) => inbox.memory(StoreCommand::Drop(drop)).await?,
-            Some(Message::Forget(forget)) => inbox.memory(StoreCommand::Forget(forget.process)).await?,
+            Some(Message::Forget(forget)) => {
+                inbox.memory(StoreCommand::Forget(forget.process)).await?
+            }
             Some(Message::Carried(carried)) => {
                 ready.on_source_frozen().await?;
                 inbox.memory(StoreCommand::Carried(carried)).await?;

@@ -1,12 +1,12 @@
-//! Writes a migrating task's file trees and volumes to the target node's disk, one pre-copy round at a time.
+//! Writes a migrating task's file trees and volumes to the target node's disk, one pre-copy round
+//! at a time.
 
-use super::budget::max_transfer_bytes;
-use crate::files::PathContext as _;
-use crate::instance::{
-    InstanceContainer, dump_dir, dump_free_bytes, list_containers, log_dir, previous_log_dir, recreate_dir,
-};
-use crate::machine::Machine;
-use crate::transfer::{Archive, ArchiveReader, PAGE_CACHE_BYTES_MAX, PageCache, TaskMetadata, TreeChecksums};
+use std::fs::{Metadata, Permissions, set_permissions};
+use std::io::Read;
+use std::net::Ipv4Addr;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_agent_core::identity::FileIdentity;
 use dray_linux::IDS_PER_CONTAINER;
@@ -17,17 +17,23 @@ use dray_model::assignment::VolumeAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::spec::Verification;
 use dray_volume::LocalReplica;
-use std::fs::{Metadata, Permissions, set_permissions};
-use std::io::Read;
-use std::net::Ipv4Addr;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
-use std::path::{Path, PathBuf};
 
-/// Maximum size of a migrating task's metadata, in bytes. It lists the task's external network connections:
-/// up to 32,768, at about 130 bytes each.
+use super::budget::max_transfer_bytes;
+use crate::files::PathContext as _;
+use crate::instance::{
+    InstanceContainer, dump_dir, dump_free_bytes, list_containers, log_dir, previous_log_dir,
+    recreate_dir,
+};
+use crate::machine::Machine;
+use crate::transfer::{
+    Archive, ArchiveReader, PAGE_CACHE_BYTES_MAX, PageCache, TaskMetadata, TreeChecksums,
+};
+
+/// Maximum size of a migrating task's metadata, in bytes. It lists the task's external network
+/// connections: up to 32,768, at about 130 bytes each.
 const METADATA_BYTES_MAX: u64 = 8 << 20;
-/// Maximum size of the list of file checksums that a migration's source sends, in bytes. It takes about 100
-/// bytes per file plus 30 per MiB of data.
+/// Maximum size of the list of file checksums that a migration's source sends, in bytes. It takes
+/// about 100 bytes per file plus 30 per MiB of data.
 const CHECKSUMS_BYTES_MAX: u64 = 256 << 20;
 
 /// The result of unpacking one pre-copy round of an archive (a file tree, volume or metadata that a
@@ -69,8 +75,8 @@ impl ArchiveDestination {
     }
 }
 
-/// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task). `files` is
-/// the previous round's destination, or `None` in the first round.
+/// Unpacks one pre-copy round of an archive (a file tree, volume or metadata of an incoming task).
+/// `files` is the previous round's destination, or `None` in the first round.
 pub(crate) fn unpack_round(
     machine: &Machine,
     incoming: &IncomingTask,
@@ -80,24 +86,29 @@ pub(crate) fn unpack_round(
     is_precopy: bool,
 ) -> Result<UnpackedArchive> {
     let (sidecar, archive) = archive.split();
-    let id =
-        list_containers(machine, &incoming.id)?.into_iter().find(|member| member.secondary_name() == sidecar);
+    let id = list_containers(machine, &incoming.id)?
+        .into_iter()
+        .find(|member| member.secondary_name() == sidecar);
     let id = &id.context("received files for a container that the task doesn't have")?;
     if *archive == Archive::Metadata {
         let mut json = Vec::new();
         reader.take(METADATA_BYTES_MAX).read_to_end(&mut json)?;
-        let metadata =
-            serde_json::from_slice(&json).context("failed to parse the task metadata from the source")?;
+        let metadata = serde_json::from_slice(&json)
+            .context("failed to parse the task metadata from the source")?;
         return Ok(UnpackedArchive::Metadata(metadata));
     }
     if *archive == Archive::Checksums {
         let is_wanted = incoming.verify.is_none_or(|verify| verify == Verification::Contents);
         anyhow::ensure!(is_wanted, "the source sent checksums that were not requested");
-        let list = serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
-        return Ok(UnpackedArchive::Checksums(list.context("failed to parse the source's checksums")?));
+        let list =
+            serde_json::from_reader(std::io::BufReader::new(reader.take(CHECKSUMS_BYTES_MAX)));
+        return Ok(UnpackedArchive::Checksums(
+            list.context("failed to parse the source's checksums")?,
+        ));
     }
     if *archive == Archive::PageCache {
-        let cache = serde_json::from_reader(std::io::BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)));
+        let cache =
+            serde_json::from_reader(std::io::BufReader::new(reader.take(PAGE_CACHE_BYTES_MAX)));
         return Ok(UnpackedArchive::PageCache(
             cache.context("failed to parse the source's list of cached files")?,
         ));
@@ -118,15 +129,19 @@ pub(crate) fn unpack_round(
     match archive {
         Archive::Checkpoint => {
             let ids = machine.root_id(incoming.ip)?;
-            // This must come first, because it checks that the directory contains only regular files.
+            // This must come first, because it checks that the directory contains only regular
+            // files.
             restrict_access(&dump_dir(machine, id), ids)?;
             remap_host_ids(&dump_dir(machine, id), ids)?;
         }
         Archive::Tmpfs(path) => {
             let ids = machine.root_id(incoming.ip)?;
             if let Some(had) = incoming.previous_first_id.filter(|had| *had != ids) {
-                let tmpfs =
-                    machine.bundle(id)?.filesystems().into_iter().find(|own| own.destination == *path);
+                let tmpfs = machine
+                    .bundle(id)?
+                    .filesystems()
+                    .into_iter()
+                    .find(|own| own.destination == *path);
                 shift_owners(&tmpfs.context("the container has no such tmpfs")?.files, had, ids)?;
             }
         }
@@ -154,15 +169,18 @@ pub(super) fn open_tree(
     Ok(tree.with_max_bytes(size_limit(machine, &incoming.needs, archive)?))
 }
 
-/// Returns the file types and owners that an archive received from a migration's source may contain.
+/// Returns the file types and owners that an archive received from a migration's source may
+/// contain.
 fn allowed(
     machine: &Machine,
     incoming: &IncomingTask,
     id: &InstanceContainer,
     archive: &Archive,
 ) -> Result<TreePolicy> {
-    let on_source =
-        (incoming.previous_first_id.map_or_else(|| machine.root_id(incoming.ip), Ok)?, IDS_PER_CONTAINER);
+    let on_source = (
+        incoming.previous_first_id.map_or_else(|| machine.root_id(incoming.ip), Ok)?,
+        IDS_PER_CONTAINER,
+    );
     let (purpose, owners) = match archive {
         Archive::Files => {
             let map = machine.bundle(id)?.idmap.context("the container has no user namespace")?;
@@ -170,7 +188,8 @@ fn allowed(
             (TreePurpose::Layer, mapped.chain([(0, IDS_PER_CONTAINER)]).collect())
         }
         Archive::Tmpfs(_) => (TreePurpose::Data, vec![on_source]),
-        // A volume outlives images and may hold files owned by any of their users. Its mount maps all IDs.
+        // A volume outlives images and may hold files owned by any of their users. Its mount maps
+        // all IDs.
         Archive::Blocks(_) => (TreePurpose::Data, vec![(0, u32::MAX)]),
         Archive::Metadata
         | Archive::Checksums
@@ -184,19 +203,23 @@ fn allowed(
     Ok(TreePolicy { purpose, owners: owners.into_iter().map(range).collect() })
 }
 
-/// Returns the size limit for one incoming file tree. The limit is generous, because the size that the source
-/// node declares is an estimate and the task may grow, but it keeps a misbehaving source from filling this
-/// node's disk.
+/// Returns the size limit for one incoming file tree. The limit is generous, because the size that
+/// the source node declares is an estimate and the task may grow, but it keeps a misbehaving source
+/// from filling this node's disk.
 fn size_limit(machine: &Machine, needs: &TargetRequirements, archive: &Archive) -> Result<u64> {
     Ok(match archive {
         Archive::Metadata => METADATA_BYTES_MAX,
         Archive::Checksums => CHECKSUMS_BYTES_MAX,
         Archive::PageCache => PAGE_CACHE_BYTES_MAX,
-        Archive::Checkpoint => max_transfer_bytes(needs.memory_bytes).min(dump_free_bytes(machine)?),
-        Archive::Tmpfs(_) => max_transfer_bytes(needs.memory_bytes),
-        Archive::Files | Archive::Log | Archive::PreviousLog | Archive::Blocks(_) | Archive::Sidecar(..) => {
-            max_transfer_bytes(needs.disk_bytes)
+        Archive::Checkpoint => {
+            max_transfer_bytes(needs.memory_bytes).min(dump_free_bytes(machine)?)
         }
+        Archive::Tmpfs(_) => max_transfer_bytes(needs.memory_bytes),
+        Archive::Files
+        | Archive::Log
+        | Archive::PreviousLog
+        | Archive::Blocks(_)
+        | Archive::Sidecar(..) => max_transfer_bytes(needs.disk_bytes),
     })
 }
 
@@ -207,8 +230,8 @@ pub(crate) struct IncomingTask {
     pub(crate) id: InstanceId,
     /// The task's IP address, from which its range of host UIDs and GIDs is derived.
     pub(crate) ip: Ipv4Addr,
-    /// When restoring from a checkpoint: the first host UID and GID of the range that owned the files when it
-    /// was taken. The range may be that of another task or cluster.
+    /// When restoring from a checkpoint: the first host UID and GID of the range that owned the
+    /// files when it was taken. The range may be that of another task or cluster.
     pub(crate) previous_first_id: Option<u32>,
     /// What the task needs from this node, as declared by the migration's source.
     pub(crate) needs: TargetRequirements,
@@ -216,8 +239,8 @@ pub(crate) struct IncomingTask {
     pub(crate) identity: FileIdentity,
     /// The task's volumes, as assigned on this node.
     pub(crate) volumes: Vec<VolumeAssignment>,
-    /// How the migration verifies the restored task. `None` when restoring from a checkpoint, where checksums
-    /// are optional.
+    /// How the migration verifies the restored task. `None` when restoring from a checkpoint, where
+    /// checksums are optional.
     pub(crate) verify: Option<Verification>,
 }
 
@@ -227,8 +250,8 @@ impl IncomingTask {
     }
 }
 
-/// Changes the owners of all files under `dir` from one UID/GID range to another. Iterative, because a
-/// container can nest directories deeply enough to overflow the stack.
+/// Changes the owners of all files under `dir` from one UID/GID range to another. Iterative,
+/// because a container can nest directories deeply enough to overflow the stack.
 fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
     let mut pending = vec![dir.to_owned()];
     while let Some(path) = pending.pop() {
@@ -242,7 +265,8 @@ fn shift_owners(dir: &Path, from: u32, to: u32) -> Result<()> {
 }
 
 fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
-    let moved = |id: u32| id.checked_sub(from).filter(|id| *id < IDS_PER_CONTAINER).map(|id| to + id);
+    let moved =
+        |id: u32| id.checked_sub(from).filter(|id| *id < IDS_PER_CONTAINER).map(|id| to + id);
     let meta = path.symlink_metadata().failed_to("stat", path)?;
     let user = moved(meta.uid());
     let group = moved(meta.gid());
@@ -256,7 +280,8 @@ fn shift_owner(path: &Path, from: u32, to: u32) -> Result<Metadata> {
     Ok(meta)
 }
 
-/// Returns the empty directory to unpack an archive into, which is where the restore expects the files.
+/// Returns the empty directory to unpack an archive into, which is where the restore expects the
+/// files.
 fn empty_dir(machine: &Machine, id: &InstanceContainer, archive: &Archive) -> Result<PathBuf> {
     let dir = match archive {
         Archive::Metadata | Archive::Checksums | Archive::PageCache | Archive::Checkpoint => {
@@ -274,8 +299,8 @@ fn empty_dir(machine: &Machine, id: &InstanceContainer, archive: &Archive) -> Re
     Ok(dir)
 }
 
-/// Makes the CRIU images readable only by host root (without capabilities) and the container's root. CRIU's
-/// child process runs first as the former and then as the latter.
+/// Makes the CRIU images readable only by host root (without capabilities) and the container's
+/// root. CRIU's child process runs first as the former and then as the latter.
 fn restrict_access(dir: &Path, group: u32) -> Result<()> {
     ensure_regular_files(dir)?;
     for entry in std::fs::read_dir(dir)? {
@@ -284,12 +309,16 @@ fn restrict_access(dir: &Path, group: u32) -> Result<()> {
     set_group_and_mode(dir, group, 0o750)
 }
 
-/// Fails if a directory contains anything but regular files, because processes on the host would follow a
-/// symlink.
+/// Fails if a directory contains anything but regular files, because processes on the host would
+/// follow a symlink.
 fn ensure_regular_files(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        ensure!(entry.file_type()?.is_file(), "received file {:?} is not a regular file", entry.path());
+        ensure!(
+            entry.file_type()?.is_file(),
+            "received file {:?} is not a regular file",
+            entry.path()
+        );
     }
     Ok(())
 }

@@ -52,7 +52,10 @@ impl IncomingVolume {
 
         let device = attach_volume(replica.path(), minor)?;
         let sender = if is_replica {
-            Some(local.reporting_gaps(replica.prepare_sender(&device, &local.mount_point())?, &target.node))
+            Some(local.reporting_gaps(
+                replica.prepare_sender(&device, &local.mount_point())?,
+                &target.node,
+            ))
         } else {
             None
         };
@@ -84,7 +87,8 @@ impl IncomingVolume {
     }
 }
 
-/// Also returns whether a failover may rely on the copy. While it is open, it can't become complete otherwise.
+/// Also returns whether a failover may rely on the copy. While it is open, it can't become complete
+/// otherwise.
 fn open_for_migration(
     target: &MigrationTarget,
     local: &LocalVolume,
@@ -104,5 +108,8 @@ fn open_for_migration(
 }
 
 fn is_busy(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(VolumeReplicaError::Busy { .. } | VolumeReplicaError::Mounted { .. }))
+    matches!(
+        error.downcast_ref(),
+        Some(VolumeReplicaError::Busy { .. } | VolumeReplicaError::Mounted { .. })
+    )
 }

@@ -29,7 +29,9 @@ pub(super) fn warm_up_after_commit(
 
     tokio::spawn(async move {
         let mut assignment = target.node.watch_assignment();
-        while target.node.task(&id).is_err() && assignment.borrow().migrations.contains_key(&migration) {
+        while target.node.task(&id).is_err()
+            && assignment.borrow().migrations.contains_key(&migration)
+        {
             if assignment.changed().await.is_err() {
                 return;
             }
@@ -39,7 +41,10 @@ pub(super) fn warm_up_after_commit(
         let Ok(task) = target.node.task(&id) else { return };
         target.lifecycle.workers.clone().spawn(&id, move || {
             if let Err(error) = warm_up(&target, &task, &cache) {
-                tracing::warn!(instance = %task.instance(), "failed to warm up the page cache: {error:#}");
+                tracing::warn!(
+                    instance = %task.instance(),
+                    "failed to warm up the page cache: {error:#}"
+                );
             }
         });
     });

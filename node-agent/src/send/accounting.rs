@@ -1,15 +1,16 @@
-//! Page accounting: tracks which memory pages of each process a migration's target has, and which it still
-//! needs.
+//! Page accounting: tracks which memory pages of each process a migration's target has, and which
+//! it still needs.
 //!
-//! After a page is sent, it may be unmapped, released to the kernel or zeroed. The target must drop such a
-//! page, or it would restore data that the task has discarded. This module does no I/O; [`super::memory`]
-//! does the sending.
+//! After a page is sent, it may be unmapped, released to the kernel or zeroed. The target must drop
+//! such a page, or it would restore data that the task has discarded. This module does no I/O;
+//! [`super::memory`] does the sending.
 
-use dray_migration::Ranges;
 use std::collections::BTreeMap;
 
-/// Tracks which memory pages the migration's target has, for all processes of a task. Keyed by process number
-/// (container index and PID within the container).
+use dray_migration::Ranges;
+
+/// Tracks which memory pages the migration's target has, for all processes of a task. Keyed by
+/// process number (container index and PID within the container).
 #[derive(Debug, Default)]
 pub(super) struct PageAccounting {
     processes: BTreeMap<u32, ProcessPages>,
@@ -23,7 +24,8 @@ struct ProcessPages {
     on_target: Ranges,
     /// Dirty pages that have not been sent yet.
     pending: Ranges,
-    /// Memory mappings whose pages the node agent transfers itself, and which CRIU must therefore skip.
+    /// Memory mappings whose pages the node agent transfers itself, and which CRIU must therefore
+    /// skip.
     carried: Ranges,
     /// Resident bytes in the memory mappings that the node agent transfers itself (`carried`).
     present_bytes: u64,
@@ -42,7 +44,8 @@ pub(super) struct ScannedProcess<'a> {
     pub(super) present: &'a Ranges,
     /// Pages dirtied since the last scan.
     pub(super) written: &'a Ranges,
-    /// The memory mappings that contain the scanned pages. The node agent transfers these instead of CRIU.
+    /// The memory mappings that contain the scanned pages. The node agent transfers these instead
+    /// of CRIU.
     pub(super) carried: &'a Ranges,
 }
 
@@ -56,12 +59,14 @@ pub(super) enum Invalidation {
 }
 
 impl PageAccounting {
-    /// Records a dirty page scan of all of the task's processes. Returns the instructions that make the
-    /// migration's target discard pages that no longer exist.
+    /// Records a dirty page scan of all of the task's processes. Returns the instructions that make
+    /// the migration's target discard pages that no longer exist.
     pub(super) fn record_scan(&mut self, scan: &[ScannedProcess<'_>]) -> Vec<Invalidation> {
         let mut invalidations = Vec::new();
-        let is_there = |process: &u32| scan.iter().any(|seen| seen.process == *process && !seen.fresh);
-        let gone: Vec<u32> = self.processes.keys().copied().filter(|process| !is_there(process)).collect();
+        let is_there =
+            |process: &u32| scan.iter().any(|seen| seen.process == *process && !seen.fresh);
+        let gone: Vec<u32> =
+            self.processes.keys().copied().filter(|process| !is_there(process)).collect();
         for process in gone {
             self.processes.remove(&process);
             invalidations.push(Invalidation::Forget(process));
@@ -77,15 +82,15 @@ impl PageAccounting {
         invalidations
     }
 
-    /// Returns the dirty pages that have not been sent yet, as (process number, host PID, pages) for each
-    /// process.
+    /// Returns the dirty pages that have not been sent yet, as (process number, host PID, pages)
+    /// for each process.
     pub(super) fn pending(&self) -> Vec<(u32, i32, Ranges)> {
         let pending = self.processes.iter().filter(|(_, entry)| !entry.pending.is_empty());
         pending.map(|(process, entry)| (*process, entry.pid, entry.pending.clone())).collect()
     }
 
-    /// Leaves all unsent dirty pages for post-copy and returns them. From now on, they count as present on
-    /// the migration's target.
+    /// Leaves all unsent dirty pages for post-copy and returns them. From now on, they count as
+    /// present on the migration's target.
     pub(super) fn defer_pending(&mut self) -> Vec<(u32, Ranges)> {
         for entry in self.processes.values_mut() {
             entry.on_target = entry.on_target.union(&entry.pending);
@@ -98,15 +103,15 @@ impl PageAccounting {
         self.processes.values().map(|entry| entry.pending.bytes()).sum()
     }
 
-    /// Returns the task's resident bytes in the memory mappings that the node agent transfers itself, instead
-    /// of CRIU.
+    /// Returns the task's resident bytes in the memory mappings that the node agent transfers
+    /// itself, instead of CRIU.
     pub(super) fn present_bytes(&self) -> u64 {
         self.processes.values().map(|entry| entry.present_bytes).sum()
     }
 
-    /// Records that the memory pages in `tried` were read, and that the non-zero ones (`sent`) were sent.
-    /// Returns an instruction for the migration's target to discard its copies of pages that have become
-    /// zero.
+    /// Records that the memory pages in `tried` were read, and that the non-zero ones (`sent`) were
+    /// sent. Returns an instruction for the migration's target to discard its copies of pages that
+    /// have become zero.
     pub(super) fn record_sent(
         &mut self,
         process: u32,
@@ -119,8 +124,8 @@ impl PageAccounting {
         entry.drop(process, |there| there.intersect(&tried.subtract(sent)))
     }
 
-    /// Returns the memory mappings that CRIU must skip because the node agent transfers them, for each
-    /// process that has any.
+    /// Returns the memory mappings that CRIU must skip because the node agent transfers them, for
+    /// each process that has any.
     pub(super) fn carried(&self) -> impl Iterator<Item = (u32, &Ranges)> {
         let carried = self.processes.iter().filter(|(_, entry)| !entry.carried.is_empty());
         carried.map(|(process, entry)| (*process, &entry.carried))
@@ -128,7 +133,11 @@ impl PageAccounting {
 }
 
 impl ProcessPages {
-    fn drop(&mut self, process: u32, which: impl FnOnce(&Ranges) -> Ranges) -> Option<Invalidation> {
+    fn drop(
+        &mut self,
+        process: u32,
+        which: impl FnOnce(&Ranges) -> Ranges,
+    ) -> Option<Invalidation> {
         let gone = which(&self.on_target);
         self.on_target = self.on_target.subtract(&gone);
         (!gone.is_empty()).then_some(Invalidation::Drop(process, gone))
@@ -137,9 +146,10 @@ impl ProcessPages {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_migration::{PAGE_BYTES, Span};
     use proptest::prelude::*;
+
+    use super::*;
 
     /// A process's memory, as page number to content. Content 0 is a zero page.
     type Memory = BTreeMap<u64, u8>;
@@ -242,15 +252,19 @@ mod tests {
         }
 
         fn send(&mut self, process: u32) {
-            let pending = self.accounting.pending().into_iter().find(|(number, ..)| *number == process);
+            let pending =
+                self.accounting.pending().into_iter().find(|(number, ..)| *number == process);
             let Some((_, _, tried)) = pending else { return };
-            let memory = self.task.get(&process).map(|(_, memory)| memory.clone()).unwrap_or_default();
+            let memory =
+                self.task.get(&process).map(|(_, memory)| memory.clone()).unwrap_or_default();
             let full = |page: &u64| memory.get(page).is_some_and(|content| *content != 0);
             let sent: Vec<_> = numbers(&tried).into_iter().filter(full).collect();
             for page in &sent {
                 self.target.entry(process).or_default().insert(*page, memory[page]);
             }
-            if let Some(word) = self.accounting.record_sent(process, &tried, &pages(sent.into_iter())) {
+            if let Some(word) =
+                self.accounting.record_sent(process, &tried, &pages(sent.into_iter()))
+            {
                 self.invalidate(word);
             }
         }

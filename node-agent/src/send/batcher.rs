@@ -43,7 +43,10 @@ impl<R: PageRoute> PageBatcher<R> {
     }
 
     /// Sends each message as it fills up. The addresses of a process must ascend.
-    pub(super) fn add(&mut self, PageBatch { mut address, mut bytes }: PageBatch<'_>) -> Result<()> {
+    pub(super) fn add(
+        &mut self,
+        PageBatch { mut address, mut bytes }: PageBatch<'_>,
+    ) -> Result<()> {
         while !bytes.is_empty() {
             let room = R::BATCH_BYTES - self.data.len();
             let (now, later) = bytes.split_at(room.min(bytes.len()));

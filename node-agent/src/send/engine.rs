@@ -1,4 +1,5 @@
-//! Chooses what recreates a task's processes on the target, and falls back from pre-restore to CRIU.
+//! Chooses what recreates a task's processes on the target, and falls back from pre-restore to
+//! CRIU.
 
 use std::time::Duration;
 
@@ -100,12 +101,14 @@ impl Engine {
         matches!(self, Engine::PreRestore(_))
     }
 
-    /// Returns whether a pre-restore has yet to send its first round, without which it can't freeze.
+    /// Returns whether a pre-restore has yet to send its first round, without which it can't
+    /// freeze.
     pub(super) fn needs_round(&self) -> bool {
         matches!(self, Engine::PreRestore(engine) if !engine.sender.source.has_begun())
     }
 
-    /// Returns whether pages could overtake the announcement of their memfd, unless the caller waits.
+    /// Returns whether pages could overtake the announcement of their memfd, unless the caller
+    /// waits.
     pub(super) fn take_new_memfds(&mut self) -> bool {
         match self {
             Engine::Criu(CriuEngine { memory: Some(memory), .. }) => {
@@ -124,7 +127,11 @@ impl Engine {
     }
 
     /// Sends what the last scan has found, calling `should_continue` before every `part_bytes`.
-    pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
+    pub(super) fn send_while(
+        &mut self,
+        part_bytes: u64,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
         match self {
             Engine::Criu(CriuEngine { memory: None, .. }) => Ok(()),
             Engine::Criu(CriuEngine { memory: Some(memory), .. }) => {
@@ -148,11 +155,14 @@ impl Engine {
 impl Fallback {
     pub(super) fn take(&mut self, cause: &anyhow::Error) -> Result<Engine> {
         match self {
-            Fallback::Criu(engine) => {
-                Ok(Engine::Criu(CriuEngine { reason: format!("{cause:#}"), ..std::mem::take(engine) }))
-            }
+            Fallback::Criu(engine) => Ok(Engine::Criu(CriuEngine {
+                reason: format!("{cause:#}"),
+                ..std::mem::take(engine)
+            })),
             Fallback::Forbidden => Err(anyhow!("{cause:#}: {USE_AUTO}")),
-            Fallback::Blocked(blocker) => Err(anyhow!("task cannot be migrated: {blocker} ({cause:#})")),
+            Fallback::Blocked(blocker) => {
+                Err(anyhow!("task cannot be migrated: {blocker} ({cause:#})"))
+            }
         }
     }
 }

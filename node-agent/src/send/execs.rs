@@ -1,9 +1,10 @@
-//! Ends the `exec` commands of a task that is about to migrate. They can't follow it: their parent and their client's
-//! connection belong to this node.
+//! Ends the `exec` commands of a task that is about to migrate. They can't follow it: their parent
+//! and their client's connection belong to this node.
 
-use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use dray_model::ids::InstanceId;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -24,12 +25,14 @@ impl ExecDeadlines {
         self.0.borrow().get(id).is_some_and(|deadline| *deadline <= Instant::now())
     }
 
-    /// Waits until a command in the instance must end. Calls `warn` with the time left whenever a deadline is set.
+    /// Waits until a command in the instance must end. Calls `warn` with the time left whenever a
+    /// deadline is set.
     pub(crate) async fn expired(&self, id: &InstanceId, warn: impl Fn(Duration)) {
         let mut deadlines = self.0.subscribe();
         loop {
             let deadline = deadlines.borrow_and_update().get(id).copied();
-            let changed = async { drop(deadlines.wait_for(|all| all.get(id).copied() != deadline).await) };
+            let changed =
+                async { drop(deadlines.wait_for(|all| all.get(id).copied() != deadline).await) };
             let Some(deadline) = deadline else {
                 changed.await;
                 continue;

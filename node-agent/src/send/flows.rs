@@ -1,15 +1,18 @@
 //! Lists the conntrack entries that migrate with a task.
 
-use super::MigrationSource;
-use super::task::DumpCandidate;
+use std::net::IpAddr;
+
 use anyhow::Result;
 use dray_migration::preflight::diag::peer_addresses;
 use dray_network::Flow;
-use std::net::IpAddr;
 use tokio::task::JoinHandle;
 
-/// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel walks its whole
-/// conntrack table, which takes milliseconds even if it is empty, so it is asked only if there can be any.
+use super::MigrationSource;
+use super::task::DumpCandidate;
+
+/// Lists the frozen task's connections to hosts outside the cluster in the background. The kernel
+/// walks its whole conntrack table, which takes milliseconds even if it is empty, so it is asked
+/// only if there can be any.
 pub(super) fn external_flows(
     source: &MigrationSource,
     candidate: &DumpCandidate,
@@ -25,9 +28,12 @@ pub(super) fn external_flows(
         // A client of a published port has an entry before it has a socket.
         let is_published = task.template.ports().any(|port| port.publish.is_some());
         let is_internal = |peer: &IpAddr| {
-            peer.is_loopback() || matches!(peer, IpAddr::V4(peer) if network.spec().overlay.contains(peer))
+            peer.is_loopback()
+                || matches!(peer, IpAddr::V4(peer) if network.spec().overlay.contains(peer))
         };
-        if !is_published && matches!(peer_addresses(init), Ok(Some(peers)) if peers.iter().all(is_internal)) {
+        if !is_published
+            && matches!(peer_addresses(init), Ok(Some(peers)) if peers.iter().all(is_internal))
+        {
             return Ok(Vec::new());
         }
         Ok(network.flows(task.ip, task.floating_ip.map(|ip| ip.address))?)

@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use dray_agent_core::InstanceEvent;
 use dray_model::ids::InstanceId;
+pub(super) use steps::{
+    CompletedDump, Freeze, FreezeAttempt, FreezeFailure, RemainingState, TaskState,
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -19,10 +22,10 @@ use self::steps::Stage;
 use super::MigrationSource;
 use super::engine::Engine;
 use crate::instance::{dump_dir, remove_dump};
-pub(super) use steps::{CompletedDump, Freeze, FreezeAttempt, FreezeFailure, RemainingState, TaskState};
 
-/// How long a CRIU dump may take before the freeze is reported to the leader, which then starts its deadline for frozen
-/// tasks. A shorter freeze is reported after the dump, because reporting takes time.
+/// How long a CRIU dump may take before the freeze is reported to the leader, which then starts its
+/// deadline for frozen tasks. A shorter freeze is reported after the dump, because reporting takes
+/// time.
 const FREEZE_REPORT_DELAY: Duration = Duration::from_millis(500);
 /// The delay for a freeze with a limit.
 const LIMITED_FREEZE_REPORT_DELAY: Duration = Duration::from_millis(30);
@@ -65,9 +68,10 @@ pub(super) async fn freeze_and_dump(
     Err(failure)
 }
 
-/// Notifies the node's event loop if a container has been frozen for long and its dump is still running.
-/// After the dump is canceled, stops CRIU, and logs periodic warnings while it is stuck. CRIU is never killed, because
-/// it holds the task's processes. Without its directory it fails to create its next image, and then releases them.
+/// Notifies the node's event loop if a container has been frozen for long and its dump is still
+/// running. After the dump is canceled, stops CRIU, and logs periodic warnings while it is stuck.
+/// CRIU is never killed, because it holds the task's processes. Without its directory it fails to
+/// create its next image, and then releases them.
 async fn report_slow_freeze(
     mut stage: watch::Receiver<Stage>,
     attempt: &FreezeAttempt,
@@ -82,14 +86,18 @@ async fn report_slow_freeze(
     attempt.cancel.cancelled().await;
     let started = Instant::now();
     // The removal fails while CRIU keeps adding images.
-    while dump_dir(&source.machine, id).exists() && started.elapsed() < STUCK_DUMP_WARNING_INTERVAL {
+    while dump_dir(&source.machine, id).exists() && started.elapsed() < STUCK_DUMP_WARNING_INTERVAL
+    {
         remove_dump(&source.machine, id).await;
         sleep(Duration::from_millis(1)).await;
     }
     loop {
         sleep(STUCK_DUMP_WARNING_INTERVAL).await;
         let waited = started.elapsed().as_secs();
-        tracing::warn!(instance = %id, "CRIU still holds the container {waited} s after the dump was canceled");
+        tracing::warn!(
+            instance = %id,
+            "CRIU still holds the container {waited} s after the dump was canceled"
+        );
     }
 }
 
@@ -102,6 +110,7 @@ async fn until_report(mut stage: watch::Receiver<Stage>, max_downtime: Option<Du
             std::future::pending::<()>().await;
         }
     };
-    let _is_overdue = timeout(max_downtime.map_or(UNREPORTED_CHECKS_MAX, |limit| limit / 10), checked).await;
+    let _is_overdue =
+        timeout(max_downtime.map_or(UNREPORTED_CHECKS_MAX, |limit| limit / 10), checked).await;
     delay.await;
 }

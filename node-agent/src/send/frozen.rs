@@ -1,11 +1,13 @@
-//! Handles frozen source containers once their migration has committed or aborted. After a post-copy, they
-//! are kept until the target has all memory.
+//! Handles frozen source containers once their migration has committed or aborted. After a
+//! post-copy, they are kept until the target has all memory.
 //!
-//! The state held for frozen containers is lost if the agent exits. That is safe: packets are retransmitted,
-//! and a container stays frozen even without the CRIU process that dumped it.
+//! The state held for frozen containers is lost if the agent exits. That is safe: packets are
+//! retransmitted, and a container stays frozen even without the CRIU process that dumped it.
 
-use super::{MigrationSource, handover};
-use crate::instance::{FreezePriority, InstanceMap};
+use std::any::Any;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result};
 use dray_linux::background::drop_in_background;
 use dray_migration::preflight::ObjectCounts;
@@ -15,10 +17,10 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, Side};
 use dray_model::spec::MigrationEngine;
 use dray_network::IncomingBuffer;
-use std::any::Any;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
+
+use super::{MigrationSource, handover};
+use crate::instance::{FreezePriority, InstanceMap};
 
 /// The resources held for a frozen container.
 #[derive(Debug, Default)]
@@ -27,8 +29,8 @@ pub(super) struct FrozenContainer {
     pub(super) packets: Option<IncomingBuffer>,
     /// When the container was frozen, and how long it has since waited for data to be sent.
     pub(super) cost: Option<FreezeCost>,
-    /// The container's frozen volumes. Dropping them thaws the filesystems; until then the container can
-    /// neither run nor exit.
+    /// The container's frozen volumes. Dropping them thaws the filesystems; until then the
+    /// container can neither run nor exit.
     pub(super) volumes: Vec<dray_volume::VolumeFreezeGuard>,
     /// Dropped after the volumes, because CRIU's rollback may write to them.
     pub(super) dump: Option<HeldTask>,
@@ -94,8 +96,8 @@ impl HeldTask {
     }
 }
 
-/// Kills a frozen container whose task now runs on the target, and forwards its buffered packets. Does
-/// nothing if the instance is not frozen for a migration.
+/// Kills a frozen container whose task now runs on the target, and forwards its buffered packets.
+/// Does nothing if the instance is not frozen for a migration.
 pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()> {
     abandon_handover(source, id).await;
     let Some(FrozenContainer { packets, dump, cost, volumes }) = source.frozen.take(id) else {
@@ -116,9 +118,9 @@ pub(crate) async fn kill(source: &MigrationSource, id: &InstanceId) -> Result<()
     }
 }
 
-/// Keeps a container frozen after its task has been committed to the target, and forwards its buffered
-/// packets. After a post-copy the container may stay for a long time, as it has the only copy of some memory,
-/// so it is also disconnected from the network.
+/// Keeps a container frozen after its task has been committed to the target, and forwards its
+/// buffered packets. After a post-copy the container may stay for a long time, as it has the only
+/// copy of some memory, so it is also disconnected from the network.
 pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     let take = |frozen: &mut FrozenContainer| {
         (frozen.packets.take(), frozen.cost.take(), std::mem::take(&mut frozen.volumes))
@@ -139,13 +141,15 @@ pub(crate) async fn retain_frozen(source: &MigrationSource, id: &InstanceId) {
     if outgoing(source, id).is_none_or(|migration| !migration.params.is_postcopy()) {
         return;
     }
-    let cut_off = async { anyhow::Ok(source.machine.network()?.delete_veth(&id.to_string()).await?) };
+    let cut_off =
+        async { anyhow::Ok(source.machine.network()?.delete_veth(&id.to_string()).await?) };
     if let Err(error) = cut_off.await {
         tracing::warn!(instance = %id, "failed to delete the container's veth: {error:#}");
     }
 }
 
-/// Cleans up after a container whose mounts were handed over, and returns whether they may have been.
+/// Cleans up after a container whose mounts were handed over, and returns whether they may have
+/// been.
 async fn abandon_handover(source: &MigrationSource, id: &InstanceId) -> bool {
     if !source.machine.config.hand_over_mounts {
         return false;
@@ -178,10 +182,12 @@ pub(super) async fn thaw_volumes(volumes: Vec<dray_volume::VolumeFreezeGuard>) {
     }
 }
 
-/// Records how long a migration kept a task frozen, to estimate future freeze times. Freezes in which CRIU
-/// dumped all memory are not representative and are skipped.
+/// Records how long a migration kept a task frozen, to estimate future freeze times. Freezes in
+/// which CRIU dumped all memory are not representative and are skipped.
 fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCost) {
-    if outgoing(source, id).is_some_and(|migration| migration.params.dirty_tracking != DirtyTracking::None) {
+    if outgoing(source, id)
+        .is_some_and(|migration| migration.params.dirty_tracking != DirtyTracking::None)
+    {
         let took = cost.since.elapsed().saturating_sub(cost.waited);
         source.history.record_freeze(&id.task, cost.engine, &cost.counts, took);
     }
@@ -190,15 +196,19 @@ fn record_freeze_cost(source: &MigrationSource, id: &InstanceId, cost: FreezeCos
 /// Finds the migration that moves an instance's task off this node.
 fn outgoing(source: &MigrationSource, id: &InstanceId) -> Option<MigrationAssignment> {
     let assignment = source.node.assignment();
-    assignment.migrations.values().find(|m| m.side == Side::Source && m.task.task == id.task).cloned()
+    assignment
+        .migrations
+        .values()
+        .find(|m| m.side == Side::Source && m.task.task == id.task)
+        .cloned()
 }
 
-/// How long other nodes may take to learn of a migration. Until then, their packets for the task still arrive
-/// at the source.
+/// How long other nodes may take to learn of a migration. Until then, their packets for the task
+/// still arrive at the source.
 const RELAY_TIME: Duration = Duration::from_secs(2);
 
-/// Forwards a task's buffered packets to the node that now owns the task. If no other node owns it, releases
-/// them to the overlay network.
+/// Forwards a task's buffered packets to the node that now owns the task. If no other node owns it,
+/// releases them to the overlay network.
 fn forward_packets(source: &MigrationSource, id: &InstanceId, packets: IncomingBuffer) {
     let owner = source.node.assignment().routes.get(&packets.address()).copied();
     let source = source.clone();
@@ -213,9 +223,15 @@ fn forward_packets(source: &MigrationSource, id: &InstanceId, packets: IncomingB
         };
         match sent.await {
             Ok(released) => {
-                tracing::debug!(instance = %id, frames = released.frames, "forwarded buffered packets")
+                tracing::debug!(
+                    instance = %id,
+                    frames = released.frames,
+                    "forwarded buffered packets"
+                )
             }
-            Err(error) => tracing::warn!(instance = %id, "failed to forward buffered packets: {error:#}"),
+            Err(error) => {
+                tracing::warn!(instance = %id, "failed to forward buffered packets: {error:#}")
+            }
         }
     });
 }

@@ -1,13 +1,14 @@
 //! The source's part in handing a task's mounts over to a node on the same kernel ([`Handover`]).
 
-use crate::instance::{active_containers, volumes, writable_dir};
-use crate::machine::Machine;
 use anyhow::{Context as _, Result};
 use dray_agent_core::identity::SourceMounts;
 use dray_migration::locks::{HeldLock, LockKind, held_locks};
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::ids::InstanceId;
 use dray_runtime::Handover;
+
+use crate::instance::{active_containers, volumes, writable_dir};
+use crate::machine::Machine;
 
 /// Describes a task's mounts, if this node may hand them over.
 pub(super) fn offer(
@@ -20,7 +21,8 @@ pub(super) fn offer(
         return Ok(None);
     }
     // The source's copy may become the replica, and so must be a file of its own.
-    let has_replica = task.volumes.iter().any(|volume| assignment.volumes.contains_key(&volume.dir));
+    let has_replica =
+        task.volumes.iter().any(|volume| assignment.volumes.contains_key(&volume.dir));
     if has_replica || task.template.replication().is_some() {
         return Ok(None);
     }
@@ -32,16 +34,24 @@ pub(super) fn offer(
     let members = active_containers(machine, id)?;
     Ok(Some(SourceMounts {
         owner: std::process::id(),
-        containers: members.iter().map(|member| (member.number, writable_dir(machine, member))).collect(),
-        volumes: volumes(machine, id)?.into_iter().map(|(name, local)| (name, local.image())).collect(),
+        containers: members
+            .iter()
+            .map(|member| (member.number, writable_dir(machine, member)))
+            .collect(),
+        volumes: volumes(machine, id)?
+            .into_iter()
+            .map(|(name, local)| (name, local.image()))
+            .collect(),
     }))
 }
 
 /// Allows the target to restore a dumped task on its mounts.
 pub(super) fn begin(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active_containers(machine, id)? {
-        let init =
-            machine.last_state(&member)?.and_then(|state| state.init).context("the container has exited")?;
+        let init = machine
+            .last_state(&member)?
+            .and_then(|state| state.init)
+            .context("the container has exited")?;
         Handover::begin(machine.bundle(&member)?, init.pid)
             .context("failed to hand the container's mounts over")?;
     }
@@ -51,12 +61,15 @@ pub(super) fn begin(machine: &Machine, id: &InstanceId) -> Result<()> {
 /// Takes a frozen task's files back, if they have been handed over.
 pub(super) fn roll_back(machine: &Machine, id: &InstanceId) -> Result<()> {
     for handover in begun(machine, id)? {
-        handover.roll_back().context("failed to take the container's files back from the target")?;
+        handover
+            .roll_back()
+            .context("failed to take the container's files back from the target")?;
     }
     Ok(())
 }
 
-/// Cleans up after a task that will never run here again. Returns whether its mounts were handed over.
+/// Cleans up after a task that will never run here again. Returns whether its mounts were handed
+/// over.
 pub(super) fn abandon(machine: &Machine, id: &InstanceId) -> Result<bool> {
     let handovers = begun(machine, id)?;
     for handover in &handovers {

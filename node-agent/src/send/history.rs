@@ -1,25 +1,26 @@
 //! Measurements from earlier migrations, used to estimate the next migration's freeze time.
 
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
 use dray_migration::preflight::{Blocker, ObjectCounts};
 use dray_model::NodeName;
 use dray_model::ids::TaskId;
 use dray_model::spec::MigrationEngine;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
-use std::time::Duration;
 
-/// Maximum number of tasks whose past freeze times are remembered. The least recently frozen task is evicted
-/// first.
+/// Maximum number of tasks whose past freeze times are remembered. The least recently frozen task
+/// is evicted first.
 const TASKS_MAX: usize = 256;
-/// The factor before the node's first migration. The costs of kernel objects were measured with idle processes; the busy
-/// applications of `make programs` take about this much longer.
+/// The factor before the node's first migration. The costs of kernel objects were measured with
+/// idle processes; the busy applications of `make programs` take about this much longer.
 const INITIAL_FACTOR: f64 = 1.8;
 /// A pre-restore's freeze takes a third to a sixth of CRIU's (docs/measured.md).
 const INITIAL_PRE_RESTORE_FACTOR: f64 = INITIAL_FACTOR / 4.0;
 
-/// Bandwidth and freeze times of earlier migrations. Kept only in memory, since they are quickly measured
-/// again. Cheap to clone.
+/// Bandwidth and freeze times of earlier migrations. Kept only in memory, since they are quickly
+/// measured again. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MigrationHistory(Arc<Mutex<State>>);
 
@@ -27,7 +28,8 @@ pub(crate) struct MigrationHistory(Arc<Mutex<State>>);
 struct State {
     /// Last measured bandwidth to each node, in bytes per second.
     bandwidth: BTreeMap<NodeName, u64>,
-    /// Each task's measured freeze time divided by the one predicted for CRIU. Ordered from least to most recently frozen.
+    /// Each task's measured freeze time divided by the one predicted for CRIU. Ordered from least
+    /// to most recently frozen.
     factors: VecDeque<(TaskId, MigrationEngine, f64)>,
 }
 
@@ -48,8 +50,11 @@ impl State {
             return *own;
         }
 
-        let initial =
-            if engine == MigrationEngine::PreRestore { INITIAL_PRE_RESTORE_FACTOR } else { INITIAL_FACTOR };
+        let initial = if engine == MigrationEngine::PreRestore {
+            INITIAL_PRE_RESTORE_FACTOR
+        } else {
+            INITIAL_FACTOR
+        };
         let mut all: Vec<f64> = known().map(|(.., factor)| *factor).collect();
         all.sort_by(f64::total_cmp);
         all.get(all.len().saturating_sub(1) / 2).copied().unwrap_or(initial)
@@ -72,18 +77,20 @@ impl MigrationHistory {
         self.0.lock().bandwidth.get(node).copied()
     }
 
-    /// Returns a blocker if a task's predicted freeze exceeds the limit. Slow past freezes don't count: a refused task
-    /// would never get the chance to correct them.
+    /// Returns a blocker if a task's predicted freeze exceeds the limit. Slow past freezes don't
+    /// count: a refused task would never get the chance to correct them.
     pub(crate) fn check_freeze(
         &self,
         task: &TaskId,
         counts: &ObjectCounts,
         limit_ms: u64,
     ) -> Option<Blocker> {
-        let predicted =
-            counts.freeze_time().mul_f64(self.0.lock().factor(task, MigrationEngine::Criu).min(1.0));
+        let predicted = counts
+            .freeze_time()
+            .mul_f64(self.0.lock().factor(task, MigrationEngine::Criu).min(1.0));
         let predicted_ms = u64::try_from(predicted.as_millis()).unwrap_or(u64::MAX);
-        (predicted_ms > limit_ms).then(|| Blocker::LongFreeze { predicted_ms, costliest: counts.costliest() })
+        (predicted_ms > limit_ms)
+            .then(|| Blocker::LongFreeze { predicted_ms, costliest: counts.costliest() })
     }
 
     /// Records the bandwidth to a node, in bytes per second.
@@ -91,7 +98,8 @@ impl MigrationHistory {
         self.0.lock().bandwidth.insert(node.clone(), bandwidth);
     }
 
-    /// Records a task's freeze time, excluding the time spent waiting for memory and files to be sent.
+    /// Records a task's freeze time, excluding the time spent waiting for memory and files to be
+    /// sent.
     pub(crate) fn record_freeze(
         &self,
         task: &TaskId,
@@ -99,7 +107,8 @@ impl MigrationHistory {
         counts: &ObjectCounts,
         took: Duration,
     ) {
-        let (factors, now) = (&mut self.0.lock().factors, took.div_duration_f64(counts.freeze_time()));
+        let (factors, now) =
+            (&mut self.0.lock().factors, took.div_duration_f64(counts.freeze_time()));
         let before = factors
             .iter()
             .position(|(known, used, _)| known == task && *used == engine)
@@ -188,7 +197,8 @@ mod tests {
         let predicted_ms = COUNTS.freeze_time().as_millis().try_into().unwrap();
         froze(&history, "slow-0", 900);
         froze(&history, "fast-0", 20);
-        let is_refused = |name, limit_ms| history.check_freeze(&task(name), &COUNTS, limit_ms).is_some();
+        let is_refused =
+            |name, limit_ms| history.check_freeze(&task(name), &COUNTS, limit_ms).is_some();
         assert!(!is_refused("slow-0", predicted_ms) && is_refused("slow-0", predicted_ms / 2));
         assert!(!is_refused("fast-0", predicted_ms / 2));
     }
@@ -209,7 +219,12 @@ mod tests {
     #[test]
     fn engines_are_measured_apart() {
         let history = MigrationHistory::default();
-        history.record_freeze(&task("web-0"), MigrationEngine::PreRestore, &COUNTS, COUNTS.freeze_time() / 8);
+        history.record_freeze(
+            &task("web-0"),
+            MigrationEngine::PreRestore,
+            &COUNTS,
+            COUNTS.freeze_time() / 8,
+        );
 
         check(&history, "web-0", 180.0);
         assert_eq!(

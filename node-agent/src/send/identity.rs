@@ -1,7 +1,8 @@
 //! Finds the device and inode numbers that a task's files must keep.
 
-use crate::instance::{InstanceContainer, volumes};
-use crate::machine::{Machine, kernel_id};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_agent_core::identity::{ContainerIdentity, FileIdentity, FilesystemIdentity, Renumbering};
 use dray_image::inode_checksum;
@@ -10,8 +11,9 @@ use dray_migration::preflight::{find_lucene_lock, find_sensitive_file};
 use dray_model::ids::InstanceId;
 use dray_runtime::Filesystem;
 use rustix::fs::{minor, stat};
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+
+use crate::instance::{InstanceContainer, volumes};
+use crate::machine::{Machine, kernel_id};
 
 /// A task's own file systems on this node.
 #[derive(Debug, Clone, Default)]
@@ -47,7 +49,9 @@ impl TaskFiles {
         let mut files = TaskFiles::default();
         files.identity.kernel = kernel_id()?;
 
-        for (name, local) in volumes(machine, id)?.into_iter().filter(|(_, local)| local.is_mounted()) {
+        for (name, local) in
+            volumes(machine, id)?.into_iter().filter(|(_, local)| local.is_mounted())
+        {
             let device = stat(local.mount_point())?.st_dev;
             files.identity.volumes.insert(name, minor(device));
             files.stable_devices.push(device);
@@ -60,12 +64,13 @@ impl TaskFiles {
         }
 
         let mut devices: Vec<_> = files.trees.iter().map(|tree| tree.device).collect();
-        let lock = find_lucene_lock(&pids, &devices).context("failed to inspect the task's open files")?;
+        let lock =
+            find_lucene_lock(&pids, &devices).context("failed to inspect the task's open files")?;
         files.identity.lucene_lock = lock.map(|path| format!("{path:?}"));
 
         devices.extend(&files.stable_devices);
-        let sensitive =
-            find_sensitive_file(&pids, &devices).context("failed to inspect the task's open files")?;
+        let sensitive = find_sensitive_file(&pids, &devices)
+            .context("failed to inspect the task's open files")?;
         files.identity.sensitive_file = sensitive.map(|path| format!("{path:?}"));
         Ok(files)
     }
@@ -73,7 +78,8 @@ impl TaskFiles {
     /// Fails if the task depends on numbers that no target can keep.
     pub(super) fn check_renumbering(&self, machine: &Machine) -> Result<()> {
         if self.identity.mounts.is_none() {
-            self.identity.admit(machine.config.shares_kernel().then_some(Renumbering::SharedKernel))?;
+            self.identity
+                .admit(machine.config.shares_kernel().then_some(Renumbering::SharedKernel))?;
         }
         Ok(())
     }
@@ -81,8 +87,13 @@ impl TaskFiles {
     /// Lists the inode numbers in the layers with these checksums.
     pub(super) fn layer_inodes(&self, checksums: &[u64]) -> Result<BTreeMap<u64, Vec<u64>>> {
         let mut lists = BTreeMap::new();
-        for (checksum, layer) in self.layers.iter().filter(|(checksum, _)| checksums.contains(checksum)) {
-            lists.insert(*checksum, list_inodes(layer).context("failed to read the image's layers")?);
+        for (checksum, layer) in
+            self.layers.iter().filter(|(checksum, _)| checksums.contains(checksum))
+        {
+            lists.insert(
+                *checksum,
+                list_inodes(layer).context("failed to read the image's layers")?,
+            );
         }
         Ok(lists)
     }
@@ -121,7 +132,8 @@ impl TaskFiles {
     /// Measures a tmpfs, and returns whether a target can count up to its inode numbers.
     fn add_tmpfs(&mut self, tmpfs: &Filesystem) -> Result<bool> {
         let pending = TreeSender::open(&tmpfs.files)?.keeping_inodes().pending();
-        let pending = pending.with_context(|| format!("failed to scan {}", tmpfs.destination.display()))?;
+        let pending =
+            pending.with_context(|| format!("failed to scan {}", tmpfs.destination.display()))?;
         self.tmpfs_bytes = self.tmpfs_bytes.saturating_add(pending.send_bytes);
 
         // The task goes on creating files during the migration.

@@ -1,11 +1,12 @@
 //! Finds a memory limit that was lowered below a container's usage. The container keeps its old
 //! limit on this node, but its copy would get the new one, and be killed.
 
-use super::MigrationSource;
-use crate::instance::InstanceContainer;
 use anyhow::Result;
 use dray_migration::preflight::Blocker;
 use dray_model::ids::InstanceId;
+
+use super::MigrationSource;
+use crate::instance::InstanceContainer;
 
 impl MigrationSource {
     pub(crate) fn check_lowered_limits(&self, id: &InstanceId) -> Result<Option<Blocker>> {

@@ -1,24 +1,28 @@
-//! Sends a migrating task's memory. The dirty page tracker finds the pages written since the last scan, the
-//! page accounting selects those that the target node needs, and the selected pages are read and queued for
-//! sending.
+//! Sends a migrating task's memory. The dirty page tracker finds the pages written since the last
+//! scan, the page accounting selects those that the target node needs, and the selected pages are
+//! read and queued for sending.
 
-use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
-use super::batcher::PageBatcher;
-use crate::transfer::{Outbox, OutboxItem, announce_memfd, container_and_pid, process_number, runs};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_migration::dirty::{DirtyPageTracker, MemfdScan, MemoryScan, PageReadError, read_pages};
 use dray_migration::pages::FIRST_MEMFD_NUMBER;
 use dray_migration::{ExcludedMemory, PAGE_BYTES, Ranges, Span};
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateCarried, MigrateDrop, MigrateForget, MigrateMissing};
-use std::collections::BTreeMap;
-use std::time::Duration;
+
+use super::accounting::{Invalidation, PageAccounting, ScannedProcess};
+use super::batcher::PageBatcher;
+use crate::transfer::{
+    Outbox, OutboxItem, announce_memfd, container_and_pid, process_number, runs,
+};
 
 /// Upper and lower bounds on the bytes of memory sent between two checks of the pre-copy deadline.
 pub(super) const PART_BYTES_MAX: u64 = 16 << 20;
 pub(super) const PART_BYTES_MIN: u64 = 256 << 10;
-/// Maximum number of page runs (contiguous address ranges) per message. That many take less than 1 MiB of the
-/// 8 MiB message size limit.
+/// Maximum number of page runs (contiguous address ranges) per message. That many take less than 1
+/// MiB of the 8 MiB message size limit.
 const RUNS_MAX: usize = 64 << 10;
 
 /// One dirty page scan for each container of a task, ordered by container index.
@@ -32,7 +36,8 @@ pub(super) struct MemorySender {
     accounting: PageAccounting,
     outbox: Outbox,
     compared_in: Duration,
-    /// Whether the target may not know all memfds yet. Their pages must not overtake their announcement.
+    /// Whether the target may not know all memfds yet. Their pages must not overtake their
+    /// announcement.
     pub(super) has_new_memfds: bool,
     /// Fault injection: skip one dirty page when sending the frozen task's remaining memory.
     pub(super) loses_page: bool,
@@ -52,12 +57,14 @@ impl MemorySender {
 
     /// Scans for dirty pages. Returns how many bytes of memory remain to be sent.
     pub(super) fn scan(&mut self) -> Result<u64> {
-        let scans: Result<Scans, _> = self.trackers.values_mut().map(DirtyPageTracker::scan).collect();
+        let scans: Result<Scans, _> =
+            self.trackers.values_mut().map(DirtyPageTracker::scan).collect();
         let scans = scans.context("failed to scan for dirty pages")?;
         self.record_scans(&scans)
     }
 
-    /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be sent.
+    /// Records the pages that dirty page scans found. Returns how many bytes of memory remain to be
+    /// sent.
     fn record_scans(&mut self, scans: &[MemoryScan]) -> Result<u64> {
         self.compared_in = scans.iter().map(|scan| scan.compare_time).sum();
         let mut seen = Vec::new();
@@ -95,9 +102,14 @@ impl MemorySender {
         Ok(self.accounting.pending_bytes())
     }
 
-    /// Sends unsent dirty pages while the task runs, calling `should_continue` before every `part_bytes`.
-    /// Unreadable pages are skipped: they are either gone or found again by the next dirty page scan.
-    pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
+    /// Sends unsent dirty pages while the task runs, calling `should_continue` before every
+    /// `part_bytes`. Unreadable pages are skipped: they are either gone or found again by the next
+    /// dirty page scan.
+    pub(super) fn send_while(
+        &mut self,
+        part_bytes: u64,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
         let part_bytes = part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) / PAGE_BYTES * PAGE_BYTES;
         for (process, pid, pending) in self.accounting.pending() {
             for part in split_by_size(&pending, part_bytes) {
@@ -139,9 +151,13 @@ impl MemorySender {
         let read = match read {
             Ok(read) => read,
             // The process has exited or closed the memfd, which the next scan will find.
-            Err(PageReadError::Process { .. } | PageReadError::Memfd(_)) if !frozen => return Ok(()),
+            Err(PageReadError::Process { .. } | PageReadError::Memfd(_)) if !frozen => {
+                return Ok(());
+            }
             Err(PageReadError::Sink(error)) => return Err(error),
-            Err(PageReadError::Memfd(cause)) => return Err(anyhow!(cause).context("failed to read a memfd")),
+            Err(PageReadError::Memfd(cause)) => {
+                return Err(anyhow!(cause).context("failed to read a memfd"));
+            }
             Err(error @ PageReadError::Process { .. }) => {
                 return Err(anyhow!("failed to read process memory: {error}"));
             }
@@ -157,8 +173,8 @@ impl MemorySender {
         Ok(())
     }
 
-    /// Estimates how much the task's shared memory adds to the freeze time. This doesn't depend on how much
-    /// is dirty: the source node compares all of it to find changes.
+    /// Estimates how much the task's shared memory adds to the freeze time. This doesn't depend on
+    /// how much is dirty: the source node compares all of it to find changes.
     pub(super) fn shared_memory_cost(&self) -> Duration {
         self.compared_in
     }
@@ -172,23 +188,27 @@ impl MemorySender {
         }
     }
 
-    /// Returns the task's resident bytes in the memory mappings that the node agent transfers itself, instead
-    /// of CRIU.
+    /// Returns the task's resident bytes in the memory mappings that the node agent transfers
+    /// itself, instead of CRIU.
     pub(super) fn bytes(&self) -> u64 {
         self.accounting.present_bytes()
     }
 
-    /// Runs the final dirty page scan on the frozen task. If the freeze is retried, the next scan reports the
-    /// same pages plus any new ones.
+    /// Runs the final dirty page scan on the frozen task. If the freeze is retried, the next scan
+    /// reports the same pages plus any new ones.
     pub(super) fn final_scan(&mut self) -> Result<Scans> {
         let scans: Result<Scans, _> =
             self.trackers.values_mut().map(DirtyPageTracker::scan_dirty_bits).collect();
         scans.context("failed to scan for dirty pages")
     }
 
-    /// Sends the remaining memory while CRIU dumps the task. If `postcopy_threshold_bytes` is set and more
-    /// than that remains, leaves the memory for post-copy.
-    pub(super) fn finish(&mut self, mut last: Scans, postcopy_threshold_bytes: Option<u64>) -> Result<()> {
+    /// Sends the remaining memory while CRIU dumps the task. If `postcopy_threshold_bytes` is set
+    /// and more than that remains, leaves the memory for post-copy.
+    pub(super) fn finish(
+        &mut self,
+        mut last: Scans,
+        postcopy_threshold_bytes: Option<u64>,
+    ) -> Result<()> {
         for (tracker, scan) in self.trackers.values_mut().zip(&mut last) {
             tracker.compare(scan).context("failed to scan for dirty pages")?;
         }
@@ -203,17 +223,21 @@ impl MemorySender {
         Ok(())
     }
 
-    /// Sends the list of pages that the target must fetch by post-copy. File-backed pages are sent now,
-    /// because the task can't run without them.
+    /// Sends the list of pages that the target must fetch by post-copy. File-backed pages are sent
+    /// now, because the task can't run without them.
     fn defer_to_postcopy(&mut self) -> Result<()> {
         for (process, pid, pending) in self.accounting.pending() {
             let files = tracker_of(&mut self.trackers, process)?.files(pid);
-            let part = if memfd_number(process).is_some() { pending } else { pending.intersect(&files) };
+            let part =
+                if memfd_number(process).is_some() { pending } else { pending.intersect(&files) };
             self.send_part(process, pid, &part, true)?;
         }
         for (process, pages) in self.accounting.defer_pending() {
             for ranges in split_by_size(&pages, PART_BYTES_MAX) {
-                self.send_control(Message::Missing(MigrateMissing { process, runs: runs(&ranges) }))?;
+                self.send_control(Message::Missing(MigrateMissing {
+                    process,
+                    runs: runs(&ranges),
+                }))?;
             }
         }
         Ok(())
@@ -221,7 +245,9 @@ impl MemorySender {
 
     fn send_invalidation(&self, invalidation: Invalidation) -> Result<()> {
         match invalidation {
-            Invalidation::Forget(process) => self.send_control(Message::Forget(MigrateForget { process })),
+            Invalidation::Forget(process) => {
+                self.send_control(Message::Forget(MigrateForget { process }))
+            }
             Invalidation::Drop(process, ranges) => {
                 split_by_runs(&ranges, RUNS_MAX).iter().try_for_each(|part| {
                     self.send_control(Message::Drop(MigrateDrop { process, runs: runs(part) }))
@@ -239,7 +265,10 @@ fn memfd_number(process: u32) -> Option<u32> {
     Some(container_and_pid(process).1).filter(|number| *number >= FIRST_MEMFD_NUMBER)
 }
 
-fn tracker_of(trackers: &mut BTreeMap<u32, DirtyPageTracker>, process: u32) -> Result<&mut DirtyPageTracker> {
+fn tracker_of(
+    trackers: &mut BTreeMap<u32, DirtyPageTracker>,
+    process: u32,
+) -> Result<&mut DirtyPageTracker> {
     trackers
         .get_mut(&container_and_pid(process).0)
         .with_context(|| format!("process {process} belongs to no container"))
@@ -277,7 +306,8 @@ mod tests {
 
     #[test]
     fn split_by_size_preserves_ranges() {
-        let ranges: Ranges = [Span::new(0, 5 * 4096), Span::new(8 * 4096, 9 * 4096)].into_iter().collect();
+        let ranges: Ranges =
+            [Span::new(0, 5 * 4096), Span::new(8 * 4096, 9 * 4096)].into_iter().collect();
         let parts = split_by_size(&ranges, 2 * 4096);
         assert_eq!(parts.iter().map(Ranges::pages).collect::<Vec<_>>(), [2, 2, 2]);
         assert_eq!(parts.iter().fold(Ranges::new(), |whole, part| whole.union(part)), ranges);

@@ -1,13 +1,35 @@
-//! Drives an outgoing transfer: pre-copies a running container, freezes it, dumps it with CRIU, and sends the
-//! remaining state.
+//! Drives an outgoing transfer: pre-copies a running container, freezes it, dumps it with CRIU, and
+//! sends the remaining state.
 //!
 //! ```text
 //! preflight -> stream open -> pre-copy -> CRIU started -> [ frozen, isolated, held ] -> dumped -> sent
 //!     '------------ running ----------------------------'   '--- frozen until commit (kill) or abort (thaw) --->
 //! ```
 //!
-//! A failure before the freeze leaves the container unchanged. After the freeze, only [`thaw::thaw`] resumes
-//! the container and only [`super::kill`] terminates it, each as decided in the Raft log.
+//! A failure before the freeze leaves the container unchanged. After the freeze, only
+//! [`thaw::thaw`] resumes the container and only [`super::kill`] terminates it, each as decided in
+//! the Raft log.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::connections::ConnectionScaler;
+use dray_agent_core::converge::{PrecopyController, PrecopyPolicy};
+use dray_linux::clock::unix_ms;
+use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
+use dray_migration::verify::VerifyMode;
+use dray_model::assignment::MigrationAssignment;
+use dray_model::ids::InstanceId;
+use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
+use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
+use dray_prerestore::Unsupported;
+use tokio::sync::SemaphorePermit;
+use tokio::task::block_in_place;
+use tokio_util::sync::CancellationToken;
 
 use super::engine::{CriuEngine, Engine, EngineChoice, Fallback, is_plain_precopy};
 use super::execs::ExecEviction;
@@ -29,47 +51,29 @@ use super::{MigrationSource, stop_and_copy, thaw};
 use crate::instance::lift_io_limits;
 use crate::machine::{Machine, blocking};
 use crate::transfer::{CHUNK_BYTES, PageStreamWriter};
-use anyhow::{Context as _, Result, anyhow, ensure};
-use dray_agent_core::InstanceEvent;
-use dray_agent_core::connections::ConnectionScaler;
-use dray_agent_core::converge::{PrecopyController, PrecopyPolicy};
-use dray_linux::clock::unix_ms;
-use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
-use dray_migration::verify::VerifyMode;
-use dray_model::assignment::MigrationAssignment;
-use dray_model::ids::InstanceId;
-use dray_model::migration::{FreezeTrigger, MigrationParams, MigrationStats};
-use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
-use dray_prerestore::Unsupported;
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use tokio::sync::SemaphorePermit;
-use tokio::task::block_in_place;
-use tokio_util::sync::CancellationToken;
 
-/// Maximum number of times to retry freezing a container after a transient condition prevents its dump, such
-/// as a TCP handshake in progress.
+/// Maximum number of times to retry freezing a container after a transient condition prevents its
+/// dump, such as a TCP handshake in progress.
 const MAX_FREEZE_RETRIES: u32 = 24;
-/// Number of freezes in which pre-restore may find something unsupported, which is often short-lived.
+/// Number of freezes in which pre-restore may find something unsupported, which is often
+/// short-lived.
 const PRE_RESTORE_ATTEMPTS: u32 = 4;
-/// Number of attempts to freeze a container that are retried if a socket has an unread UDP datagram. Later
-/// attempts let CRIU drop the datagram, as a network might.
+/// Number of attempts to freeze a container that are retried if a socket has an unread UDP
+/// datagram. Later attempts let CRIU drop the datagram, as a network might.
 const DATAGRAM_WAIT_ATTEMPTS: u32 = 6;
-/// How long before a retried freeze to start buffering incoming packets, so that the container can accept all
-/// pending connections.
+/// How long before a retried freeze to start buffering incoming packets, so that the container can
+/// accept all pending connections.
 const CONNECTION_SETTLE_TIME: Duration = Duration::from_millis(3);
-/// Delay before the first retry of a failed attempt to freeze and dump a container. Doubles for each of the
-/// next three retries.
+/// Delay before the first retry of a failed attempt to freeze and dump a container. Doubles for
+/// each of the next three retries.
 const FREEZE_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// How long a freeze waits for others. Meanwhile, the task dirties more memory.
 const FREEZE_QUEUE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long after its dump a task may be sent without a separate report of the freeze.
 const QUICK_TRANSFER_TIME: Duration = Duration::from_millis(30);
 
-/// Why sending a task's state for a migration or checkpoint failed, and whether the container was left
-/// frozen.
+/// Why sending a task's state for a migration or checkpoint failed, and whether the container was
+/// left frozen.
 pub(super) struct TransferFailure {
     pub(super) cause: anyhow::Error,
     pub(super) frozen: bool,
@@ -121,8 +125,9 @@ async fn try_send(
     migration: &MigrationAssignment,
     cancel: &CancellationToken,
 ) -> Result<MigrationStats, TransferFailure> {
-    let candidate =
-        preflight(source, id, migration.params, Some(migration)).await.map_err(failed_while_running)?;
+    let candidate = preflight(source, id, migration.params, Some(migration))
+        .await
+        .map_err(failed_while_running)?;
     let stream = MigrationStream::open(source, migration, (id, &candidate), cancel).await;
     let stream = stream.map_err(failed_while_running)?;
     let request = TransferRequest {
@@ -143,7 +148,8 @@ async fn try_send(
     sent
 }
 
-/// Whether a transfer waits for transient blockers, and ends `exec` commands. Checkpoints and the balancer don't.
+/// Whether a transfer waits for transient blockers, and ends `exec` commands. Checkpoints and the
+/// balancer don't.
 fn waits_for_blockers(migration: Option<&MigrationAssignment>) -> bool {
     migration.is_some_and(|migration| !migration.is_optional)
 }
@@ -164,7 +170,8 @@ pub(super) async fn preflight(
         candidate.configure(params);
         if history.is_none() {
             // A checkpoint leaves these to CRIU.
-            candidate.report.ghost_bytes += candidate.report.deleted_bytes + candidate.report.huge_bytes;
+            candidate.report.ghost_bytes +=
+                candidate.report.deleted_bytes + candidate.report.huge_bytes;
         } else {
             candidate = candidate.for_migration(machine, &assignment)?;
         }
@@ -175,7 +182,8 @@ pub(super) async fn preflight(
         blockers.retain(|blocker| !waits || blocker.timeout().is_none());
         let counts = &candidate.report.counts;
         let limit_ms = params.predicted_freeze_limit_ms();
-        blockers.extend(history.and_then(|history| history.check_freeze(&id.task, counts, limit_ms)));
+        blockers
+            .extend(history.and_then(|history| history.check_freeze(&id.task, counts, limit_ms)));
         blockers.retain(|blocker| blocks(blocker, params.engine));
         ensure_no_blockers(&blockers)?;
         lift_throttle(machine, id)?;
@@ -189,13 +197,14 @@ pub(super) async fn preflight(
 
 enum FreezeOutcome {
     Dumped(Box<CompletedDump>),
-    /// The task is running again. It has forked and its copy wouldn't fit, or the engine has changed.
+    /// The task is running again. It has forked and its copy wouldn't fit, or the engine has
+    /// changed.
     Postponed(Box<RemainingState>),
 }
 
 impl OutgoingTransfer<'_> {
-    /// Pre-copies the task, freezes it and sends its remaining state. The result has the pre-copy statistics,
-    /// whichever phase fails.
+    /// Pre-copies the task, freezes it and sends its remaining state. The result has the pre-copy
+    /// statistics, whichever phase fails.
     pub(super) async fn run(&self) -> Result<MigrationStats, TransferFailure> {
         let mut precopy = MigrationStats::default();
         match self.run_phases(&mut precopy).await {
@@ -208,8 +217,12 @@ impl OutgoingTransfer<'_> {
         }
     }
 
-    async fn run_phases(&self, stats: &mut MigrationStats) -> Result<MigrationStats, TransferFailure> {
-        let throttle = Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
+    async fn run_phases(
+        &self,
+        stats: &mut MigrationStats,
+    ) -> Result<MigrationStats, TransferFailure> {
+        let throttle =
+            Throttle::new(&self.source.machine, self.id).map_err(failed_while_running)?;
         let mut remaining = self.open_senders().map_err(failed_while_running)?;
         // Until the freeze, no new `exec` command may outlive the grace period either.
         let mut blockers = self.transient_blockers();
@@ -218,7 +231,8 @@ impl OutgoingTransfer<'_> {
 
         let (dumped, _permit) = loop {
             let precopy = self.prepare_precopy(remaining, blockers, &throttle, spent);
-            (remaining, blockers) = self.precopy(precopy, stats).await.map_err(failed_while_running)?;
+            (remaining, blockers) =
+                self.precopy(precopy, stats).await.map_err(failed_while_running)?;
 
             let permit = self.wait_for_other_freezes().await;
             match self.freeze(remaining, &throttle).await? {
@@ -236,8 +250,14 @@ impl OutgoingTransfer<'_> {
 
     /// Freezes that share CPUs all take longer. A group's must overlap nevertheless.
     async fn wait_for_other_freezes(&self) -> Option<SemaphorePermit<'_>> {
-        self.request.migration.as_ref().filter(|migration| migration.freeze == FreezeTrigger::WhenReady)?;
-        tokio::time::timeout(FREEZE_QUEUE_TIMEOUT, self.source.freeze_permits.acquire()).await.ok()?.ok()
+        self.request
+            .migration
+            .as_ref()
+            .filter(|migration| migration.freeze == FreezeTrigger::WhenReady)?;
+        tokio::time::timeout(FREEZE_QUEUE_TIMEOUT, self.source.freeze_permits.acquire())
+            .await
+            .ok()?
+            .ok()
     }
 
     fn open_senders(&self) -> Result<RemainingState> {
@@ -261,7 +281,8 @@ impl OutgoingTransfer<'_> {
                 let mut fallback = self.fallback(criu);
                 let has_failed = self.source.aborted_pre_restores.take(self.id).is_some();
                 if has_failed && matches!(fallback, Fallback::Criu(_)) {
-                    return fallback.take(&dray_prerestore::Error::from(Unsupported::Aborted).into());
+                    return fallback
+                        .take(&dray_prerestore::Error::from(Unsupported::Aborted).into());
                 }
 
                 // Lets tests on one kernel replace the vDSO.
@@ -269,12 +290,14 @@ impl OutgoingTransfer<'_> {
                     source.set_target_vdso(&self.stream.target_vdso);
                 }
 
-                let migration = self.request.migration.as_ref().context("a checkpoint has no target")?;
+                let migration =
+                    self.request.migration.as_ref().context("a checkpoint has no target")?;
                 let outbox = self.stream.outbox.clone();
                 match PageStreamWriter::open(&self.source.machine.credentials, migration, &outbox) {
-                    Ok(pages) => {
-                        Ok(Engine::pre_restore(PreRestoreSender::new(*source, outbox, pages), fallback))
-                    }
+                    Ok(pages) => Ok(Engine::pre_restore(
+                        PreRestoreSender::new(*source, outbox, pages),
+                        fallback,
+                    )),
                     Err(cause) => fallback.take(&cause),
                 }
             }
@@ -299,7 +322,12 @@ impl OutgoingTransfer<'_> {
     fn transient_blockers(&self) -> TransientBlockers {
         let waits = waits_for_blockers(self.request.migration.as_ref());
         let execs = waits.then(|| ExecEviction::new(&self.source.execs, self.id));
-        TransientBlockers::new(&self.candidate, &self.source.node, execs, self.waits_for_closed_sockets())
+        TransientBlockers::new(
+            &self.candidate,
+            &self.source.node,
+            execs,
+            self.waits_for_closed_sockets(),
+        )
     }
 
     /// `spent` is the part of the timeout that passed before a freeze was postponed.
@@ -352,7 +380,8 @@ impl OutgoingTransfer<'_> {
         MemorySender::new(trackers.collect(), self.stream.outbox.clone())
     }
 
-    /// Copies memory and files while the task runs. Can be canceled at any time, and fills in `stats` even then.
+    /// Copies memory and files while the task runs. Can be canceled at any time, and fills in
+    /// `stats` even then.
     async fn precopy(
         &self,
         mut precopy: Precopy,
@@ -363,7 +392,8 @@ impl OutgoingTransfer<'_> {
 
         let (result, precopy) = blocking(move || Ok((precopy.run(), precopy))).await?;
         let fixed_freeze_cost = precopy.fixed_freeze_cost();
-        let Precopy { mut engine, trees, rounds, throttle_percent, converge, blockers, .. } = precopy;
+        let Precopy { mut engine, trees, rounds, throttle_percent, converge, blockers, .. } =
+            precopy;
         stats.rounds = rounds;
         stats.throttle_percent = throttle_percent;
         if let Err(error) = result {
@@ -381,8 +411,8 @@ impl OutgoingTransfer<'_> {
         Ok((RemainingState { engine, trees }, blockers))
     }
 
-    /// Returns whether the freeze must wait for closed sockets to finish sending. Not for checkpoints, which
-    /// keep no connections, nor on nodes configured to accept such losses.
+    /// Returns whether the freeze must wait for closed sockets to finish sending. Not for
+    /// checkpoints, which keep no connections, nor on nodes configured to accept such losses.
     fn waits_for_closed_sockets(&self) -> bool {
         self.request.migration.is_some()
             && self.source.machine.config.migration.verify != VerifyMode::Security
@@ -394,12 +424,16 @@ impl OutgoingTransfer<'_> {
         let is_limited = config.bandwidth.is_some()
             || self.request.params.bandwidth_bytes_per_s.is_some()
             || self.request.migration.is_none();
-        ConnectionScaler::new(self.source.machine.about.capabilities.cpus, config.connections, is_limited)
+        ConnectionScaler::new(
+            self.source.machine.about.capabilities.cpus,
+            config.connections,
+            is_limited,
+        )
     }
 
-    /// Freezes the container and dumps it with CRIU. Cancellation doesn't interrupt this call, because CRIU
-    /// must release the task itself. CRIU can't dump a connection in mid-handshake, so in that case the
-    /// container is briefly resumed and frozen again.
+    /// Freezes the container and dumps it with CRIU. Cancellation doesn't interrupt this call,
+    /// because CRIU must release the task itself. CRIU can't dump a connection in mid-handshake, so
+    /// in that case the container is briefly resumed and frozen again.
     async fn freeze(
         &self,
         mut remaining: RemainingState,
@@ -444,20 +478,30 @@ impl OutgoingTransfer<'_> {
                     return Err(failed_while_running(cause));
                 }
                 TaskState::Frozen(packets) => {
-                    source.frozen.put(self.id, FrozenContainer { packets, ..FrozenContainer::default() });
+                    source
+                        .frozen
+                        .put(self.id, FrozenContainer { packets, ..FrozenContainer::default() });
                     return Err(TransferFailure::new(cause, true));
                 }
             };
 
-            tracing::info!(instance = %self.id, tries, "retrying freeze after a transient blocker: {cause:#}");
+            tracing::info!(
+                instance = %self.id,
+                tries,
+                "retrying freeze after a transient blocker: {cause:#}"
+            );
             let thawed = thaw::thaw_detached(source, self.id, ip, Some(packets)).await;
             thawed.map_err(|cause| TransferFailure::new(cause, true))?;
             self.candidate.clear_dumps().map_err(failed_while_running)?;
 
             unsupported += u32::from(cause.is::<dray_prerestore::Error>());
             if unsupported == PRE_RESTORE_ATTEMPTS {
-                self.fall_back_from_freeze(&mut kept.engine, &cause, is_reported.load(Ordering::Relaxed))
-                    .map_err(failed_while_running)?;
+                self.fall_back_from_freeze(
+                    &mut kept.engine,
+                    &cause,
+                    is_reported.load(Ordering::Relaxed),
+                )
+                .map_err(failed_while_running)?;
                 return Ok(FreezeOutcome::Postponed(kept));
             }
             if tries == MAX_FREEZE_RETRIES || self.cancel.is_cancelled() {
@@ -476,7 +520,8 @@ impl OutgoingTransfer<'_> {
         }
     }
 
-    /// CRIU has to copy all memory again. If time is too short for that, the next migration starts with CRIU.
+    /// CRIU has to copy all memory again. If time is too short for that, the next migration starts
+    /// with CRIU.
     fn fall_back_from_freeze(
         &self,
         engine: &mut Engine,
@@ -488,7 +533,10 @@ impl OutgoingTransfer<'_> {
 
         let is_in_group =
             self.request.migration.as_ref().is_some_and(|one| one.freeze == FreezeTrigger::Wait);
-        ensure!(!is_in_group, "{cause:#}, and the frozen group can't wait for CRIU's pre-copy: try again");
+        ensure!(
+            !is_in_group,
+            "{cause:#}, and the frozen group can't wait for CRIU's pre-copy: try again"
+        );
         ensure!(
             !is_reported,
             "{cause:#}, and the freeze's deadline leaves no time for CRIU's pre-copy: try again"
@@ -501,7 +549,8 @@ impl OutgoingTransfer<'_> {
         let sending = async {
             self.source.machine.failpoint("source-frozen").await?;
             let stats =
-                stop_and_copy::send_final_state(self.source, &self.candidate, &self.stream, dumped).await?;
+                stop_and_copy::send_final_state(self.source, &self.candidate, &self.stream, dumped)
+                    .await?;
             self.source.machine.failpoint("source-sent").await?;
             anyhow::Ok(stats)
         };
@@ -513,7 +562,8 @@ impl OutgoingTransfer<'_> {
         }
     }
 
-    /// Tells the node's event loop that the task is frozen. A quick migration saves that Raft entry, because its result follows.
+    /// Tells the node's event loop that the task is frozen. A quick migration saves that Raft
+    /// entry, because its result follows.
     async fn report_freeze(&self) -> Infallible {
         if self.request.migration.is_some() && self.request.params.max_downtime_ms.is_none() {
             tokio::time::sleep(QUICK_TRANSFER_TIME).await;
@@ -523,8 +573,9 @@ impl OutgoingTransfer<'_> {
     }
 }
 
-/// Selects the dirty page tracking method, or `None` if the CRIU images contain all memory. The migration
-/// parameters only determine whether memory is sent as pages; the source picks the tracking method itself.
+/// Selects the dirty page tracking method, or `None` if the CRIU images contain all memory. The
+/// migration parameters only determine whether memory is sent as pages; the source picks the
+/// tracking method itself.
 fn dirty_tracking(params: MigrationParams) -> Option<DirtyTracking> {
     use dray_model::migration::DirtyTracking as ModelTracking;
     match params.dirty_tracking {

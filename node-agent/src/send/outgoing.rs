@@ -1,17 +1,19 @@
 //! Describes an outgoing transfer: the task, the parameters and the stream.
 
-use super::MigrationSource;
-use super::stream::MigrationStream;
-use super::task::DumpCandidate;
+use std::net::Ipv4Addr;
+
 use dray_model::NodeName;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::MigrationParams;
-use std::net::Ipv4Addr;
 use tokio_util::sync::CancellationToken;
 
-/// A migration or checkpoint in progress on the source node: the task, and the stream that its state is sent
-/// to.
+use super::MigrationSource;
+use super::stream::MigrationStream;
+use super::task::DumpCandidate;
+
+/// A migration or checkpoint in progress on the source node: the task, and the stream that its
+/// state is sent to.
 pub(super) struct OutgoingTransfer<'a> {
     pub(super) source: &'a MigrationSource,
     pub(super) id: &'a InstanceId,

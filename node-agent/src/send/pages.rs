@@ -1,13 +1,12 @@
 //! Post-copy on the source: serves the memory that the target has not received yet.
 //!
-//! The processes stay frozen until the Raft log records that the target has all memory. Requests are
-//! stateless, so after either agent restarts, the target only has to repeat its request.
+//! The processes stay frozen until the Raft log records that the target has all memory. Requests
+//! are stateless, so after either agent restarts, the target only has to repeat its request.
 
-use super::MigrationSource;
-use crate::instance::{InstanceContainer, active_containers};
-use crate::machine::{Machine, blocking};
-use crate::rpc::{self, ResponseSender, ResponseStream};
-use crate::transfer::{Pacer, Pages, PostcopyError, encode, process_number, ranges};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+
 use anyhow::{Context as _, anyhow};
 use dray_agent_core::compression::AdaptiveCompression;
 use dray_migration::dirty::{PageBatch, processes, read_pages};
@@ -19,11 +18,14 @@ use dray_model::ids::{Epoch, InstanceId, MigrationId};
 use dray_model::migration::Side;
 use dray_proto::internal::pages_request::Message;
 use dray_proto::internal::{PagesRequest, PagesResponse, PagesWanted};
-use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
+
+use super::MigrationSource;
+use crate::instance::{InstanceContainer, active_containers};
+use crate::machine::{Machine, blocking};
+use crate::rpc::{self, ResponseSender, ResponseStream};
+use crate::transfer::{Pacer, Pages, PostcopyError, encode, process_number, ranges};
 
 /// Maximum amount of memory that a post-copy target may ask for in one request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
@@ -34,11 +36,11 @@ struct PageServer {
     migration: MigrationId,
     /// Maps each process number (container index and PID within the container) to its host PID.
     processes: Arc<BTreeMap<u32, i32>>,
-    /// Bandwidth limiter. Set only for background page requests, as opposed to page faults that a process is
-    /// blocked on.
+    /// Bandwidth limiter. Set only for background page requests, as opposed to page faults that a
+    /// process is blocked on.
     pacer: Option<Pacer>,
-    /// Decides whether to compress pages, based on the bandwidth measured during pre-copy. Post-copy
-    /// responses of single pages are too small to measure bandwidth.
+    /// Decides whether to compress pages, based on the bandwidth measured during pre-copy.
+    /// Post-copy responses of single pages are too small to measure bandwidth.
     compression: AdaptiveCompression,
 }
 
@@ -56,7 +58,9 @@ pub(crate) async fn serve_pages(
     let migration = start.migration.parse().map_err(malformed)?;
     let assigned = assigned(&source, migration).map_err(PostcopyError::status)?;
     if assigned.peer != target {
-        return Err(Status::permission_denied(format!("{target} is not the target of {migration}")));
+        return Err(Status::permission_denied(format!(
+            "{target} is not the target of {migration}"
+        )));
     }
     let reached = source.machine.failpoint("source-serving-pages").await;
     reached.map_err(|error| PostcopyError::Transient(error).status())?;
@@ -64,24 +68,33 @@ pub(crate) async fn serve_pages(
     let pacer = start.background.then(|| source.pacer.limited(limit));
     let bandwidth = source.history.bandwidth(&assigned.peer);
     let compression = AdaptiveCompression::with_link_rate(bandwidth);
-    let processes = source.machine.blocking(move |machine| Ok(frozen_processes(machine, &assigned))).await;
-    let processes = processes.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
-    let server = PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
+    let processes =
+        source.machine.blocking(move |machine| Ok(frozen_processes(machine, &assigned))).await;
+    let processes =
+        processes.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
+    let server =
+        PageServer { source, migration, processes: Arc::new(processes), pacer, compression };
     let (responses, receiver) = mpsc::channel(2);
     tokio::spawn(server.serve(requests, responses));
     Ok(receiver.into())
 }
 
-/// Finds a post-copy migration in this node's assignment (its desired state). If it is not listed, the task's
-/// remaining memory counts as lost, but only once a leader has sent the assignment, because the copy loaded
-/// from disk may be stale.
-fn assigned(source: &MigrationSource, migration: MigrationId) -> Result<MigrationAssignment, PostcopyError> {
+/// Finds a post-copy migration in this node's assignment (its desired state). If it is not listed,
+/// the task's remaining memory counts as lost, but only once a leader has sent the assignment,
+/// because the copy loaded from disk may be stale.
+fn assigned(
+    source: &MigrationSource,
+    migration: MigrationId,
+) -> Result<MigrationAssignment, PostcopyError> {
     let assignment = source.node.assignment();
     let assigned = assignment.migrations.get(&migration);
-    let postcopy = assigned.filter(|assigned| assigned.side == Side::Source && assigned.params.is_postcopy());
+    let postcopy =
+        assigned.filter(|assigned| assigned.side == Side::Source && assigned.params.is_postcopy());
     match postcopy {
         Some(postcopy) => Ok(postcopy.clone()),
-        None if assignment.generation == 0 => Err(anyhow!("no assignment received from a leader yet").into()),
+        None if assignment.generation == 0 => {
+            Err(anyhow!("no assignment received from a leader yet").into())
+        }
         None => Err(PostcopyError::Lost(format!(
             "{} no longer holds the memory of migration {migration}",
             source.machine.config.name
@@ -104,13 +117,17 @@ fn frozen_processes(
     Ok(all)
 }
 
-fn frozen_in(machine: &Machine, id: &InstanceContainer) -> Result<BTreeMap<u32, i32>, PostcopyError> {
+fn frozen_in(
+    machine: &Machine,
+    id: &InstanceContainer,
+) -> Result<BTreeMap<u32, i32>, PostcopyError> {
     let gone = || PostcopyError::Lost(format!("{id} no longer exists on {}", machine.config.name));
     let cgroup = machine.cgroup(id);
-    let freezer = match Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?) {
-        Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
-        freezer => freezer?,
-    };
+    let freezer =
+        match Freezer::at(cgroup.freezer_dir().context("the container's cgroup has no freezer")?) {
+            Err(FreezerError::NoFreezer { .. }) => return Err(gone()),
+            freezer => freezer?,
+        };
     let processes = processes(&freezer)?;
     if processes.is_empty() {
         return Err(gone());
@@ -128,7 +145,8 @@ impl PageServer {
         responses: ResponseSender<PagesResponse>,
     ) {
         // A target that disconnects either has all pages or will reconnect.
-        while let Ok(Some(PagesRequest { message: Some(Message::Wanted(wanted)) })) = requests.message().await
+        while let Ok(Some(PagesRequest { message: Some(Message::Wanted(wanted)) })) =
+            requests.message().await
         {
             let answered = self.handle_request(wanted).await;
             let failed = answered.is_err();
@@ -141,7 +159,9 @@ impl PageServer {
     async fn handle_request(&mut self, wanted: PagesWanted) -> Result<PagesResponse, Status> {
         let pages = ranges(&wanted.runs).map_err(rpc::invalid_argument)?;
         if pages.bytes() > REQUEST_BYTES_MAX {
-            return Err(Status::invalid_argument(format!("page request exceeds {REQUEST_BYTES_MAX} bytes")));
+            return Err(Status::invalid_argument(format!(
+                "page request exceeds {REQUEST_BYTES_MAX} bytes"
+            )));
         }
         // Once the migration leaves the assignment, the processes may be killed at any time.
         assigned(&self.source, self.migration).map_err(PostcopyError::status)?;
@@ -149,7 +169,8 @@ impl PageServer {
         let process = wanted.process;
         let read = blocking(move || Ok(read(&processes, process, &pages))).await;
         let read = read.unwrap_or_else(|error| Err(error.into())).map_err(PostcopyError::status)?;
-        let messages: Vec<_> = read.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
+        let messages: Vec<_> =
+            read.into_iter().map(|pages| encode(pages, &mut self.compression)).collect();
         if let Some(pacer) = &self.pacer {
             let bytes = messages.iter().map(|message| message.data.len() as u64).sum();
             tokio::time::sleep(pacer.take(bytes)).await;
@@ -159,18 +180,24 @@ impl PageServer {
 }
 
 /// Reads the requested pages of a process, omitting zero pages.
-fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result<Vec<Pages>, PostcopyError> {
+fn read(
+    processes: &BTreeMap<u32, i32>,
+    process: u32,
+    wanted: &Ranges,
+) -> Result<Vec<Pages>, PostcopyError> {
     let pid = processes.get(&process);
-    let pid = pid.ok_or_else(|| PostcopyError::Lost(format!("the frozen task has no process {process}")))?;
+    let pid = pid
+        .ok_or_else(|| PostcopyError::Lost(format!("the frozen task has no process {process}")))?;
     let mut found = Vec::new();
     // File-backed pages are never requested: they were sent before the task resumed.
     let files = Ranges::new();
-    let read = read_pages::<Infallible>(*pid, wanted, &files, &mut |PageBatch { address, bytes }| {
-        let span = Span { start: address, end: address + bytes.len() as u64 };
-        let data = bytes.to_vec().into();
-        found.push(Pages { process, ranges: Ranges::from_iter([span]), data });
-        Ok(())
-    });
+    let read =
+        read_pages::<Infallible>(*pid, wanted, &files, &mut |PageBatch { address, bytes }| {
+            let span = Span { start: address, end: address + bytes.len() as u64 };
+            let data = bytes.to_vec().into();
+            found.push(Pages { process, ranges: Ranges::from_iter([span]), data });
+            Ok(())
+        });
     let read = match read {
         Err(error) if error.process_exited() => {
             return Err(PostcopyError::Lost(format!("{:#}", anyhow!(error))));
@@ -179,18 +206,20 @@ fn read(processes: &BTreeMap<u32, i32>, process: u32, wanted: &Ranges) -> Result
     };
     match read.unread.bytes() {
         0 => Ok(found),
-        lost => {
-            Err(PostcopyError::Lost(format!("failed to read {lost} bytes of memory of process {process}")))
-        }
+        lost => Err(PostcopyError::Lost(format!(
+            "failed to read {lost} bytes of memory of process {process}"
+        ))),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use dray_migration::dirty::PageReadError;
     use std::io;
+
+    use dray_migration::dirty::PageReadError;
     use tonic::Code;
+
+    use super::*;
 
     #[track_caller]
     fn check(read: Result<Vec<Pages>, PostcopyError>, code: Code) {
@@ -210,8 +239,14 @@ mod tests {
         assert_eq!(read(&processes, 1, &wanted).unwrap()[0].data[..], page[..4096]);
         check(read(&processes, 2, &wanted), Code::DataLoss);
         check(read(&processes, 3, &wanted), Code::DataLoss);
-        check(read(&processes, 1, &Ranges::from_iter([Span { start: 0, end: 4096 }])), Code::DataLoss);
+        check(
+            read(&processes, 1, &Ranges::from_iter([Span { start: 0, end: 4096 }])),
+            Code::DataLoss,
+        );
         let cause = io::Error::from_raw_os_error(libc::EMFILE);
-        check(Err(PageReadError::<Infallible>::Process { pid: me, cause }.into()), Code::Unavailable);
+        check(
+            Err(PageReadError::<Infallible>::Process { pid: me, cause }.into()),
+            Code::Unavailable,
+        );
     }
 }

@@ -1,16 +1,18 @@
-//! Opens additional connections for a migrating task's memory during a pre-copy round, for as long as each
-//! one increases throughput.
+//! Opens additional connections for a migrating task's memory during a pre-copy round, for as long
+//! as each one increases throughput.
+
+use std::cell::{Cell, RefCell};
+use std::time::Instant;
+
+use dray_agent_core::connections::ConnectionScaler;
+use dray_model::assignment::MigrationAssignment;
+use tokio::runtime::Handle;
 
 use super::stream::MigrationStream;
 use crate::machine::Machine;
-use dray_agent_core::connections::ConnectionScaler;
-use dray_model::assignment::MigrationAssignment;
-use std::cell::{Cell, RefCell};
-use std::time::Instant;
-use tokio::runtime::Handle;
 
-/// Measures how fast memory is sent during one pre-copy round, and opens more parallel gRPC streams to the
-/// target node when that helps.
+/// Measures how fast memory is sent during one pre-copy round, and opens more parallel gRPC streams
+/// to the target node when that helps.
 pub(super) struct StreamScaler<'a> {
     pub(super) machine: &'a Machine,
     pub(super) migration: &'a MigrationAssignment,
@@ -21,20 +23,28 @@ pub(super) struct StreamScaler<'a> {
 }
 
 impl StreamScaler<'_> {
-    /// Samples the throughput and opens another parallel stream for memory pages if it is likely to help.
-    /// Always returns `true`, which tells the caller to continue the pre-copy round.
+    /// Samples the throughput and opens another parallel stream for memory pages if it is likely to
+    /// help. Always returns `true`, which tells the caller to continue the pre-copy round.
     pub(super) fn sample(&self) -> bool {
         let now = Instant::now();
         let sent = self.stream.outbox.sent().memory;
         let (before, sent_before) = self.since.replace((now, sent));
         let mut connections = self.connections.borrow_mut();
         if connections.record_sent(sent.saturating_sub(sent_before), now - before) {
-            match Handle::current().block_on(self.stream.open_memory_stream(self.machine, self.migration)) {
+            match Handle::current()
+                .block_on(self.stream.open_memory_stream(self.machine, self.migration))
+            {
                 Ok(()) => {
-                    tracing::info!(migration = %self.migration.migration, "opened parallel memory stream")
+                    tracing::info!(
+                        migration = %self.migration.migration,
+                        "opened parallel memory stream"
+                    )
                 }
                 Err(error) => {
-                    tracing::warn!(migration = %self.migration.migration, "failed to open parallel memory stream: {error:#}");
+                    tracing::warn!(
+                        migration = %self.migration.migration,
+                        "failed to open parallel memory stream: {error:#}"
+                    );
                     connections.record_open_failure();
                 }
             }

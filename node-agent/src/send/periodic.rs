@@ -1,14 +1,15 @@
-//! The periodic preflight check, which finds out whether each task can migrate before anybody needs it to.
+//! The periodic preflight check, which finds out whether each task can migrate before anybody needs
+//! it to.
 //!
 //! It reports only blockers that last: a drain may restart a task because of one.
 //!
 //! The check is cheaper than a dry run's, and finds less. Once a dry run or a migration has failed,
 //! the task gets the dry run's check instead, at once and until it has no blockers.
 
-use super::MigrationSource;
-use super::engine::EngineChoice;
-use super::task::{DumpCandidate, blocks};
-use crate::machine::Machine;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::Result;
 use dray_agent_core::{InstanceEvent, StatusReports};
 use dray_migration::preflight::{Blocker, summarize};
@@ -17,20 +18,24 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::predicted_freeze_limit_ms;
 use dray_model::spec::{MigrationEngine, MigrationMode, OnTimeout};
 use dray_model::task::{Migratability, TaskPhase, TransferPhase};
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
+
+use super::MigrationSource;
+use super::engine::EngineChoice;
+use super::task::{DumpCandidate, blocks};
+use crate::machine::Machine;
 
 const TICK: Duration = Duration::from_secs(1);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// A blocked task is checked more often, because a drain may be waiting for it.
 const BLOCKED_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// A check is followed by a pause of this many times its duration, so checks use about 2 % of one CPU at most.
+/// A check is followed by a pause of this many times its duration, so checks use about 2 % of one
+/// CPU at most.
 const PAUSE_FACTOR: u32 = 50;
 
-/// When a container's run is checked next. The interval doubles from the start, when applications open their files.
+/// When a container's run is checked next. The interval doubles from the start, when applications
+/// open their files.
 #[derive(Debug)]
 struct Schedule {
     due: Instant,
@@ -95,7 +100,8 @@ impl Schedule {
         result
     }
 
-    /// Postpones this task's next check by the pause that its last one has earned. Returns the part that other tasks wait too.
+    /// Postpones this task's next check by the pause that its last one has earned. Returns the part
+    /// that other tasks wait too.
     fn pause_after(&mut self, took: Duration, now: Instant) -> Duration {
         let pause = took * PAUSE_FACTOR;
         self.due = self.due.max(now + pause);
@@ -104,7 +110,10 @@ impl Schedule {
 }
 
 /// Checks this node's running tasks, one at a time, for the lifetime of the agent.
-pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Receiver<Arc<StatusReports>>) {
+pub(crate) async fn run_preflights(
+    source: MigrationSource,
+    reports: watch::Receiver<Arc<StatusReports>>,
+) {
     let mut schedules: BTreeMap<(InstanceId, u32), Schedule> = BTreeMap::new();
     loop {
         let now = Instant::now();
@@ -122,8 +131,10 @@ pub(crate) async fn run_preflights(source: MigrationSource, reports: watch::Rece
             marked.lock().retain(|id, ()| reports.tasks.values().any(|task| task.task == id.task));
         }
 
-        let next =
-            schedules.iter_mut().filter(|(_, schedule)| schedule.due <= now).min_by_key(|(_, one)| one.due);
+        let next = schedules
+            .iter_mut()
+            .filter(|(_, schedule)| schedule.due <= now)
+            .min_by_key(|(_, one)| one.due);
         let Some(((id, _), schedule)) = next else {
             sleep(TICK).await;
             continue;
@@ -160,10 +171,12 @@ fn find_blockers(
     is_thorough: bool,
 ) -> Result<Vec<Blocker>> {
     let assignment = source.node.assignment();
-    let inspect = if is_thorough { DumpCandidate::inspect } else { DumpCandidate::inspect_passively };
+    let inspect =
+        if is_thorough { DumpCandidate::inspect } else { DumpCandidate::inspect_passively };
     let candidate = inspect(machine, id)?.for_migration(machine, &assignment)?;
 
-    let policy = assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
+    let policy =
+        assignment.workloads.get(&id.task.workload).map(|workload| &workload.spec.migration);
     if policy.is_some_and(|policy| !policy.allow_file_renumbering) {
         candidate.files.check_renumbering(machine)?;
     }
@@ -175,10 +188,15 @@ fn find_blockers(
 
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let limit_ms = policy.map(|policy| {
-        predicted_freeze_limit_ms(ms(policy.downtime_budget), policy.max_downtime.map(ms), policy.on_timeout)
+        predicted_freeze_limit_ms(
+            ms(policy.downtime_budget),
+            policy.max_downtime.map(ms),
+            policy.on_timeout,
+        )
     });
-    let long_freeze = limit_ms
-        .and_then(|limit_ms| source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms));
+    let long_freeze = limit_ms.and_then(|limit_ms| {
+        source.history.check_freeze(&id.task, &candidate.report.counts, limit_ms)
+    });
     blockers.extend(long_freeze);
 
     let Some(policy) = policy else { return Ok(blockers) };
@@ -187,7 +205,9 @@ fn find_blockers(
         let is_plain = matches!(policy.mode, MigrationMode::Auto | MigrationMode::PreCopy)
             && policy.on_timeout != OnTimeout::PostCopy;
         match EngineChoice::new(machine, &candidate, policy.engine, is_plain) {
-            EngineChoice::PreRestore(_) => blockers.retain(|blocker| blocks(blocker, policy.engine)),
+            EngineChoice::PreRestore(_) => {
+                blockers.retain(|blocker| blocks(blocker, policy.engine))
+            }
             EngineChoice::Unsupported(cause) if is_forced => return Err(cause),
             EngineChoice::Unsupported(_) | EngineChoice::Criu => {}
         }
@@ -197,15 +217,19 @@ fn find_blockers(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_migration::preflight::{Name, ProcessCondition};
+
+    use super::*;
 
     #[test]
     fn slow_check_delays_only_its_own_task() {
         let now = Instant::now();
         let took = Duration::from_secs(10);
         let mut schedule = Schedule::new(now);
-        assert_eq!((schedule.pause_after(took, now), schedule.due - now), (TICK, took * PAUSE_FACTOR));
+        assert_eq!(
+            (schedule.pause_after(took, now), schedule.due - now),
+            (TICK, took * PAUSE_FACTOR)
+        );
     }
 
     #[test]
@@ -215,7 +239,8 @@ mod tests {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
 
-        let results = [0, 14, 16, 18].map(|seconds| schedule.record(&blockers, start + seconds * TICK));
+        let results =
+            [0, 14, 16, 18].map(|seconds| schedule.record(&blockers, start + seconds * TICK));
 
         let migratable = Some(Migratability::Migratable);
         let blocked = Some(Migratability::Blocked(summarize(&blockers)));
@@ -229,10 +254,13 @@ mod tests {
         let mut schedule = Schedule::new(now);
         let mut check = |is_blocked: bool| {
             let result = schedule.record(&blocker[..usize::from(is_blocked)], now);
-            (result.map(|result| result != Migratability::Migratable), (schedule.due - now).as_secs())
+            (
+                result.map(|result| result != Migratability::Migratable),
+                (schedule.due - now).as_secs(),
+            )
         };
-        let results =
-            [false, false, true, false, true, true, true, true, false, false, false].map(&mut check);
+        let results = [false, false, true, false, true, true, true, true, false, false, false]
+            .map(&mut check);
         let yes = Some(true);
         let no = Some(false);
         assert_eq!(

@@ -43,14 +43,22 @@ pub(super) fn open_source(machine: &Machine, candidate: &DumpCandidate) -> Resul
     let mut specs = BTreeMap::new();
     for DumpCandidate { member, spec, .. } in candidate.all() {
         let bundle = machine.bundle(member)?;
-        ensure!(spec.shares != Some(SharedNamespaces::Processes), Error::from(Unsupported::SharedProcesses));
+        ensure!(
+            spec.shares != Some(SharedNamespaces::Processes),
+            Error::from(Unsupported::SharedProcesses)
+        );
         ensure!(!bundle.has_terminal(), Error::from(Unsupported::Terminal));
         ensure!(!bundle.delegates_cgroup(), Error::from(Unsupported::Sandbox));
 
         let sandbox = security_context(&bundle)?;
         specs.insert(
             member.number,
-            SourceSpec { container: spec.clone(), sandbox, upper_dir: bundle.upper_dir(), tracking },
+            SourceSpec {
+                container: spec.clone(),
+                sandbox,
+                upper_dir: bundle.upper_dir(),
+                tracking,
+            },
         );
     }
     Ok(Source::new(specs)?)
@@ -61,7 +69,11 @@ impl PreRestoreSender {
         Self { source, outbox, stream }
     }
 
-    pub(super) fn send_while(&mut self, part_bytes: u64, should_continue: &dyn Fn() -> bool) -> Result<()> {
+    pub(super) fn send_while(
+        &mut self,
+        part_bytes: u64,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
         let allowance =
             || if should_continue() { part_bytes.clamp(PART_BYTES_MIN, PART_BYTES_MAX) } else { 0 };
         let mut sink = StreamSink::new(&self.outbox, &mut self.stream, &allowance);
@@ -101,7 +113,11 @@ impl PageRoute for Series<'_> {
 }
 
 impl<'a> StreamSink<'a> {
-    fn new(outbox: &'a Outbox, stream: &'a mut PageStreamWriter, allowance: &'a dyn Fn() -> u64) -> Self {
+    fn new(
+        outbox: &'a Outbox,
+        stream: &'a mut PageStreamWriter,
+        allowance: &'a dyn Fn() -> u64,
+    ) -> Self {
         let series = Series { outbox, stream, has_begun: false };
         Self { pages: PageBatcher::new(series, 0), allowance, loses_pages: false }
     }

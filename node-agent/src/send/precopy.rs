@@ -1,12 +1,29 @@
-//! The pre-copy loop: copies a running task in rounds until the remainder is small enough to send during the
-//! freeze.
+//! The pre-copy loop: copies a running task in rounds until the remainder is small enough to send
+//! during the freeze.
 //!
 //! ```text
 //! scan -> decide -> (throttle) -> send changes -> target acknowledges -> scan ...
 //! ```
 //!
-//! The loop runs on a dedicated thread and never stops the task. Whatever the outcome, the task's original
-//! CPU quota is restored.
+//! The loop runs on a dedicated thread and never stops the task. Whatever the outcome, the task's
+//! original CPU quota is restored.
+
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, anyhow, bail, ensure};
+use dray_agent_core::InstanceEvent;
+use dray_agent_core::connections::ConnectionScaler;
+use dray_agent_core::converge::{
+    FileMeasurement, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
+};
+use dray_migration::preflight::ObjectCounts;
+use dray_model::assignment::MigrationAssignment;
+use dray_model::ids::{InstanceId, MigrationId};
+use dray_model::migration::{FreezeTrigger, PreCopyRound};
+use dray_prerestore::Unsupported;
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
 
 use super::MigrationSource;
 use super::engine::Engine;
@@ -19,28 +36,14 @@ use super::trees::FileSender;
 use crate::instance::{lift_io_limits, may_warm_up};
 use crate::transfer::OutboxItem;
 use crate::transfer::clock::micros;
-use anyhow::{Result, anyhow, bail, ensure};
-use dray_agent_core::InstanceEvent;
-use dray_agent_core::connections::ConnectionScaler;
-use dray_agent_core::converge::{
-    FileMeasurement, PrecopyAction, PrecopyController, PrecopyDecision, RoundMeasurement,
-};
-use dray_migration::preflight::ObjectCounts;
-use dray_model::assignment::MigrationAssignment;
-use dray_model::ids::{InstanceId, MigrationId};
-use dray_model::migration::{FreezeTrigger, PreCopyRound};
-use dray_prerestore::Unsupported;
-use std::cell::{Cell, RefCell};
-use std::time::{Duration, Instant};
-use tokio::runtime::Handle;
-use tokio_util::sync::CancellationToken;
 
 /// How many times per second a pre-copy round checks its deadline.
 const DEADLINE_CHECKS_PER_SECOND: u64 = 4;
 
 /// The second sends what has changed during the first, which is long.
 const CATCH_UP_ROUNDS: u32 = 2;
-/// After a longer pre-copy, even an empty round is needed: it finds out whether the copy's clocks lag.
+/// After a longer pre-copy, even an empty round is needed: it finds out whether the copy's clocks
+/// lag.
 const BRIEF_PRECOPY: Duration = Duration::from_millis(400);
 
 /// The pre-copy state of one task.
@@ -70,14 +73,15 @@ pub(super) struct Precopy {
 struct RoundState {
     began: Instant,
     scanned: Option<Instant>,
-    /// The measurements behind the last decision on whether pre-copy has converged. A completed round updates
-    /// the amounts sent.
+    /// The measurements behind the last decision on whether pre-copy has converged. A completed
+    /// round updates the amounts sent.
     measured: RoundMeasurement,
     converged: bool,
 }
 
 impl Precopy {
-    /// Runs pre-copy rounds until the task should be frozen. An error means that the task must not be frozen.
+    /// Runs pre-copy rounds until the task should be frozen. An error means that the task must not
+    /// be frozen.
     pub(super) fn run(&mut self) -> Result<()> {
         let copied = self.copy();
         // Data sent during the freeze must arrive in order, so switch to a single connection.
@@ -112,7 +116,9 @@ impl Precopy {
                 {
                     self.round(&mut state, Duration::ZERO)?;
                 }
-                PrecopyAction::Freeze | PrecopyAction::Force if self.should_postpone_freeze(&state)? => {
+                PrecopyAction::Freeze | PrecopyAction::Force
+                    if self.should_postpone_freeze(&state)? =>
+                {
                     let pause = self.blockers.pause();
                     if self.converge.is_precopy() {
                         self.round(&mut state, pause)?
@@ -127,7 +133,12 @@ impl Precopy {
                     }
 
                     self.stream.outbox.lift_limit();
-                    tracing::info!(instance = %self.id, rounds = self.rounds.len(), reason = &*decision.reason, "freezing task");
+                    tracing::info!(
+                        instance = %self.id,
+                        rounds = self.rounds.len(),
+                        reason = &*decision.reason,
+                        "freezing task"
+                    );
                     return self.source.machine.failpoint_blocking("source-converged");
                 }
                 PrecopyAction::Cancel => bail!("{}", decision.reason),
@@ -143,8 +154,8 @@ impl Precopy {
         }
     }
 
-    /// Sends what has changed during the search for blockers, which takes longer than a pre-restore's
-    /// freeze. Returns `false` if CRIU has taken over.
+    /// Sends what has changed during the search for blockers, which takes longer than a
+    /// pre-restore's freeze. Returns `false` if CRIU has taken over.
     fn catch_up(&mut self, state: &mut RoundState) -> Result<bool> {
         for _ in 0..CATCH_UP_ROUNDS {
             if !state.converged || is_urgent(&self.source, self.migration_id()) {
@@ -170,11 +181,14 @@ impl Precopy {
 
     fn should_postpone_freeze(&mut self, state: &RoundState) -> Result<bool> {
         let is_late = state.began.elapsed() >= self.converge.timeout();
-        self.blockers.should_wait(self.engine.kind(), is_late || is_urgent(&self.source, self.migration_id()))
+        self.blockers.should_wait(
+            self.engine.kind(),
+            is_late || is_urgent(&self.source, self.migration_id()),
+        )
     }
 
-    /// Sends the container logs. They are sent before the freeze even without pre-copy rounds, because
-    /// copying them doesn't slow the task down.
+    /// Sends the container logs. They are sent before the freeze even without pre-copy rounds,
+    /// because copying them doesn't slow the task down.
     fn send_logs(&mut self) -> Result<()> {
         let number = self.round_number();
         let migration = self.migration_id();
@@ -185,8 +199,8 @@ impl Precopy {
         self.wait_stored(number, None).map(drop)
     }
 
-    /// Scans for changed memory and files, decides the next pre-copy step (such as another round or the
-    /// freeze), and reports the decision.
+    /// Scans for changed memory and files, decides the next pre-copy step (such as another round or
+    /// the freeze), and reports the decision.
     fn scan_and_decide(&mut self, state: &mut RoundState) -> Result<PrecopyDecision> {
         let now = Instant::now();
         let (memory_bytes, files) = self.pending()?;
@@ -203,7 +217,8 @@ impl Precopy {
         if let Some(round) = self.rounds.last_mut() {
             round.dirty_bytes = pending_bytes;
         }
-        let decision = self.converge.next(&measured, freeze_instruction(&self.source, self.migration_id()));
+        let decision =
+            self.converge.next(&measured, freeze_instruction(&self.source, self.migration_id()));
         state.measured = measured;
         state.converged = decision.converged;
         tracing::debug!(instance = %self.id, ?measured, ?decision, "pre-copy decision");
@@ -211,16 +226,19 @@ impl Precopy {
             reporter.report_decision(&decision, self.round_number(), pending_bytes);
         }
         // Convergence needs no separate report if the task is frozen immediately.
-        let waits = matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
+        let waits =
+            matches!(decision.action, PrecopyAction::Send { .. } | PrecopyAction::Idle { .. });
         let is_ready = decision.converged && !self.engine.needs_round();
         if is_ready && waits && !self.reported_converged && !self.should_postpone_freeze(state)? {
             self.reported_converged = true;
-            Handle::current().block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
+            Handle::current()
+                .block_on(self.source.node.send_event(&self.id, InstanceEvent::Converged));
         }
         Ok(decision)
     }
 
-    /// Returns the amount of changed memory and files, or zero if the migration mode has no pre-copy rounds.
+    /// Returns the amount of changed memory and files, or zero if the migration mode has no
+    /// pre-copy rounds.
     fn pending(&mut self) -> Result<(u64, FileMeasurement)> {
         if !self.converge.is_precopy() {
             return Ok((0, FileMeasurement::default()));
@@ -231,8 +249,8 @@ impl Precopy {
         Ok((memory_bytes, self.trees.scan()?))
     }
 
-    /// Runs one pre-copy round: sends the changes and waits for the target's acknowledgment. On timeout, the
-    /// remainder is left for the freeze or the migration is canceled.
+    /// Runs one pre-copy round: sends the changes and waits for the target's acknowledgment. On
+    /// timeout, the remainder is left for the freeze or the migration is canceled.
     fn round(&mut self, state: &mut RoundState, pause: Duration) -> Result<()> {
         let started = Instant::now();
         let number = self.round_number();
@@ -263,16 +281,21 @@ impl Precopy {
         });
         // A pre-restore's pages must stay in order with its updates.
         let is_ordered = self.engine.is_pre_restore();
-        let scale_and_continue =
-            || should_continue() && (is_ordered || scaler.as_ref().is_none_or(StreamScaler::sample));
+        let scale_and_continue = || {
+            should_continue() && (is_ordered || scaler.as_ref().is_none_or(StreamScaler::sample))
+        };
         match self.engine.send_while(part_bytes, &scale_and_continue) {
-            Err(cause) if matches!(cause.downcast_ref(), Some(dray_prerestore::Error::Unsupported(_))) => {
+            Err(cause)
+                if matches!(cause.downcast_ref(), Some(dray_prerestore::Error::Unsupported(_))) =>
+            {
                 self.fall_back(&cause)?
             }
             sent => sent?,
         }
         self.trees.send_while(&should_continue)?;
-        if number == 1 && self.migration.as_ref().is_some_and(|migration| may_warm_up(&migration.task)) {
+        if number == 1
+            && self.migration.as_ref().is_some_and(|migration| may_warm_up(&migration.task))
+        {
             self.trees.send_page_cache(&should_continue)?;
         }
         // Wait until the target has stored the pages that were sent on the parallel streams.
@@ -296,7 +319,12 @@ impl Precopy {
             state.measured.cleaned_bytes = state.measured.memory_bytes;
         }
         let sent_bytes = state.measured.link_bytes;
-        self.rounds.push(PreCopyRound { number, sent_bytes, dirty_bytes: 0, took_us: micros(took) });
+        self.rounds.push(PreCopyRound {
+            number,
+            sent_bytes,
+            dirty_bytes: 0,
+            took_us: micros(took),
+        });
         self.sleep(pause.saturating_sub(took))
     }
 
@@ -311,8 +339,8 @@ impl Precopy {
         self.wait_stored(round, None).map(drop)
     }
 
-    /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in which
-    /// case the remaining data is small enough to send during the freeze.
+    /// Handles a timeout in the middle of a pre-copy round. Fails unless pre-copy had converged, in
+    /// which case the remaining data is small enough to send during the freeze.
     fn on_timeout(&self, state: &RoundState) -> Result<()> {
         let measured = RoundMeasurement { elapsed: state.began.elapsed(), ..state.measured };
         ensure!(state.converged, "{}", self.converge.not_converged_message(&measured));
@@ -323,15 +351,16 @@ impl Precopy {
         u32::try_from(self.rounds.len()).unwrap_or(u32::MAX).saturating_add(1)
     }
 
-    /// Waits until the migration's target acknowledges that it has stored a pre-copy round. Returns `false`
-    /// if `deadline` passes first.
+    /// Waits until the migration's target acknowledges that it has stored a pre-copy round. Returns
+    /// `false` if `deadline` passes first.
     fn wait_stored(&mut self, number: u32, deadline: Option<Instant>) -> Result<bool> {
         let mut assignment = self.source.node.watch_assignment();
         let stored = self.stream.outbox.block_on(async {
             let mut stored = std::pin::pin!(self.stream.stored());
             loop {
                 tokio::select! {
-                    // Cancel-safe: if the deadline ends the wait, the acknowledgment is no longer needed.
+                    // Cancel-safe: if the deadline ends the wait, the acknowledgment is no longer
+                    // needed.
                     stored = &mut stored => break stored.map(Some),
                     () = sleep_until(deadline) => break Ok(None),
                     // The loop keeps waiting for the target after this arm.
@@ -345,14 +374,19 @@ impl Precopy {
             }
         })??;
         let Some(stored) = stored else { return Ok(false) };
-        ensure!(stored.round == number, "the target acknowledged round {}, expected {number}", stored.round);
+        ensure!(
+            stored.round == number,
+            "the target acknowledged round {}, expected {number}",
+            stored.round
+        );
         if let Some(failure) = stored.pre_restore_failure {
             self.fall_back(&anyhow!(failure))?;
         }
         Ok(true)
     }
 
-    /// Sleeps for `pause`, or until the scheduler changes this node's assignment (its desired state).
+    /// Sleeps for `pause`, or until the scheduler changes this node's assignment (its desired
+    /// state).
     fn sleep(&self, pause: Duration) -> Result<()> {
         if pause.is_zero() {
             return Ok(());
@@ -373,15 +407,16 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-/// Returns the scheduler's instruction on when to freeze a migrating task: when ready, not yet, or now.
+/// Returns the scheduler's instruction on when to freeze a migrating task: when ready, not yet, or
+/// now.
 fn freeze_instruction(source: &MigrationSource, migration: Option<MigrationId>) -> FreezeTrigger {
     let assignment = source.node.assignment();
     let migration = migration.and_then(|id| assignment.migrations.get(&id));
     migration.map_or(FreezeTrigger::WhenReady, |migration| migration.freeze)
 }
 
-/// Returns whether the scheduler demands that the migrating task be frozen immediately, in which case the
-/// current pre-copy round is cut short.
+/// Returns whether the scheduler demands that the migrating task be frozen immediately, in which
+/// case the current pre-copy round is cut short.
 fn is_urgent(source: &MigrationSource, migration: Option<MigrationId>) -> bool {
     freeze_instruction(source, migration) == FreezeTrigger::Now
 }

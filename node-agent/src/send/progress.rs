@@ -1,12 +1,14 @@
 //! Reports the progress of an outgoing migration.
 
-use crate::transfer::clock::micros;
-use crate::transfer::{LiveProgress, Outbox, Transfers};
 use dray_agent_core::converge::PrecopyDecision;
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
 
-/// Publishes the progress of one migration in the node's `Transfers`, and removes it from there when dropped.
+use crate::transfer::clock::micros;
+use crate::transfer::{LiveProgress, Outbox, Transfers};
+
+/// Publishes the progress of one migration in the node's `Transfers`, and removes it from there
+/// when dropped.
 pub(super) struct ProgressReporter {
     pub(super) transfers: Transfers,
     pub(super) migration: MigrationId,
@@ -17,13 +19,21 @@ impl ProgressReporter {
     pub(super) fn report_start(&self, round: u32) {
         self.transfers.publish(
             self.migration,
-            LiveProgress::sending(TransferStatus { round, ..TransferStatus::default() }, &self.outbox),
+            LiveProgress::sending(
+                TransferStatus { round, ..TransferStatus::default() },
+                &self.outbox,
+            ),
         );
     }
 
-    /// Publishes a migration's progress, with the dirty rate, bandwidth and freeze time estimated after a
-    /// pre-copy round.
-    pub(super) fn report_decision(&self, decision: &PrecopyDecision, round: u32, remaining_bytes: u64) {
+    /// Publishes a migration's progress, with the dirty rate, bandwidth and freeze time estimated
+    /// after a pre-copy round.
+    pub(super) fn report_decision(
+        &self,
+        decision: &PrecopyDecision,
+        round: u32,
+        remaining_bytes: u64,
+    ) {
         let estimate = decision.estimate;
         let decided = TransferStatus {
             round,

@@ -1,5 +1,19 @@
-//! The stop-and-copy phase: sends the data that is available only after the CRIU dump, and waits for the
-//! target's acknowledgment.
+//! The stop-and-copy phase: sends the data that is available only after the CRIU dump, and waits
+//! for the target's acknowledgment.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use dray_agent_core::counters::Totals;
+use dray_linux::clock::unix_us;
+use dray_migration::criu::image::has_link_remaps;
+use dray_migration::files::TreeSender as Tree;
+use dray_model::ids::InstanceId;
+use dray_model::migration::{MigrationStats, MigrationStep, Side};
+use dray_model::spec::MigrationEngine;
+use tokio::task::JoinHandle;
 
 use super::MigrationSource;
 use super::flows::external_flows;
@@ -12,24 +26,13 @@ use crate::machine::Machine;
 use crate::probe::load_health;
 use crate::transfer::clock::{micros, step};
 use crate::transfer::{Archive, OutboxItem, SidecarMetadata, TaskMetadata};
-use anyhow::{Context as _, Result};
-use dray_agent_core::counters::Totals;
-use dray_linux::clock::unix_us;
-use dray_migration::criu::image::has_link_remaps;
-use dray_migration::files::TreeSender as Tree;
-use dray_model::ids::InstanceId;
-use dray_model::migration::{MigrationStats, MigrationStep, Side};
-use dray_model::spec::MigrationEngine;
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
 
-/// After a longer dump, the connections that were listed at its start are listed again, as clients may have come since.
+/// After a longer dump, the connections that were listed at its start are listed again, as clients
+/// may have come since.
 const FLOWS_AGE_MAX: Duration = Duration::from_millis(50);
 
-/// Sends the CRIU images and the remaining state, and waits until the target confirms that it has received
-/// everything.
+/// Sends the CRIU images and the remaining state, and waits until the target confirms that it has
+/// received everything.
 #[tracing::instrument(name = "transfer", level = "debug", skip_all, fields(instance = %candidate.member.instance))]
 pub(super) async fn send_final_state(
     source: &MigrationSource,
@@ -88,7 +91,8 @@ pub(super) async fn send_final_state(
         tokio::task::block_in_place(|| super::handover::begin(&source.machine, id))?;
     }
     let (frozen, mut volumes) = source.machine.blocking(send_rest).await?;
-    // Keep the volumes frozen until the migration commits or aborts. If it already has, they are thawed here.
+    // Keep the volumes frozen until the migration commits or aborts. If it already has, they are
+    // thawed here.
     source.frozen.edit(id, |container| container.volumes = frozen);
     stream.received().await?;
     volumes.confirm();
@@ -120,15 +124,24 @@ fn are_flows_stale(CompletedDump { processes, .. }: &CompletedDump) -> bool {
 
 /// A pre-restore has files to send only for `verify: contents`.
 fn dump_archives(candidate: &DumpCandidate, engine: MigrationEngine) -> Vec<(Archive, PathBuf)> {
-    let with_files = candidate.all().filter(|one| engine == MigrationEngine::Criu || one.spec.checksums);
+    let with_files =
+        candidate.all().filter(|one| engine == MigrationEngine::Criu || one.spec.checksums);
     with_files
-        .map(|one| (Archive::Checkpoint.for_container(one.member.secondary_name()), one.spec.images.clone()))
+        .map(|one| {
+            (
+                Archive::Checkpoint.for_container(one.member.secondary_name()),
+                one.spec.images.clone(),
+            )
+        })
         .collect()
 }
 
-/// Collects the health and exit state of a task's sidecars and init containers, to send to the migration's
-/// target.
-fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<String, SidecarMetadata>> {
+/// Collects the health and exit state of a task's sidecars and init containers, to send to the
+/// migration's target.
+fn sidecar_metadata(
+    machine: &Machine,
+    id: &InstanceId,
+) -> Result<BTreeMap<String, SidecarMetadata>> {
     let entry = |member: InstanceContainer| {
         let health = load_health(machine, &member);
         let finished = member.finished(machine);
@@ -137,7 +150,8 @@ fn sidecar_metadata(machine: &Machine, id: &InstanceId) -> Result<BTreeMap<Strin
     Ok(list_containers(machine, id)?.into_iter().skip(1).map(entry).collect())
 }
 
-/// Reads the frozen containers' counters in the background. A migration doesn't fail for their sake.
+/// Reads the frozen containers' counters in the background. A migration doesn't fail for their
+/// sake.
 fn final_totals(machine: &Machine, candidate: &DumpCandidate) -> JoinHandle<BTreeMap<u32, Totals>> {
     let machine = machine.clone();
     let members: Vec<_> = candidate.all().map(|one| one.member.clone()).collect();

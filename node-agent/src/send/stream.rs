@@ -1,12 +1,11 @@
-//! The gRPC stream over which a migration's source sends a task's state to the target node, and the target's
-//! responses.
+//! The gRPC stream over which a migration's source sends a task's state to the target node, and the
+//! target's responses.
 
-use super::task::DumpCandidate;
-use super::{MigrationSource, version};
-use crate::machine::Machine;
-use crate::rpc::{self, ResponseSender};
-use crate::transfer::clock::offset_us;
-use crate::transfer::{Outbox, OutboxItem, Pacer};
+use std::pin::Pin;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use dray_agent_core::compression::AdaptiveCompression;
@@ -21,21 +20,24 @@ use dray_proto::internal::{
 };
 use dray_proto::status::agent_error_message;
 use futures::StreamExt as _;
-use std::pin::Pin;
-use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
+use super::task::DumpCandidate;
+use super::{MigrationSource, version};
+use crate::machine::Machine;
+use crate::rpc::{self, ResponseSender};
+use crate::transfer::clock::offset_us;
+use crate::transfer::{Outbox, OutboxItem, Pacer};
+
 /// How long a migration's source waits for the target to acknowledge that the migration has failed.
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The gRPC stream that carries a task's state to a migration's target, once the target has accepted it.
-/// Closed when the last clone is dropped.
+/// The gRPC stream that carries a task's state to a migration's target, once the target has
+/// accepted it. Closed when the last clone is dropped.
 #[derive(Clone)]
 pub(super) struct MigrationStream {
     /// Queue of the memory pages and files to send to the migration's target.
@@ -84,15 +86,16 @@ fn start_message(migration: &MigrationAssignment, needs: Vec<u8>, version: u32) 
 }
 
 impl MigrationStream {
-    /// Negotiates a protocol version with the migration target and opens the stream. Fails if there is no
-    /// common version or the target is not prepared.
+    /// Negotiates a protocol version with the migration target and opens the stream. Fails if there
+    /// is no common version or the target is not prepared.
     pub(super) async fn open(
         source: &MigrationSource,
         migration: &MigrationAssignment,
         (id, candidate): (&InstanceId, &DumpCandidate),
         cancel: &CancellationToken,
     ) -> Result<MigrationStream> {
-        let mut target = rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
+        let mut target =
+            rpc::peer_client(&source.machine, &migration.peer, migration.peer_address)?;
         let mut demand = candidate.requirements(&source.machine, id, migration.params)?;
         let refused = |status| target_error(migration, &status);
         let offer = target
@@ -102,7 +105,8 @@ impl MigrationStream {
         let here = &source.machine.config.name;
         let version = version::choose(here, &migration.peer, offer.get_ref())?;
 
-        let OfferResponse { renumbers_files, takes_mounts, unknown_layers, vdso, .. } = offer.into_inner();
+        let OfferResponse { renumbers_files, takes_mounts, unknown_layers, vdso, .. } =
+            offer.into_inner();
         let files = candidate.files.clone();
         demand.identity.layer_inodes =
             source.machine.blocking(move |_| files.layer_inodes(&unknown_layers)).await?;
@@ -112,11 +116,16 @@ impl MigrationStream {
         let (outbox, messages) = Outbox::new(first, pacer, AdaptiveCompression::default(), cancel);
         let answers = target.migrate(messages).await.map_err(refused)?;
         let stream = MigrationStream::new(outbox, version, Box::pin(answers.into_inner()));
-        Ok(MigrationStream { renumbers_files, takes_mounts, target_vdso: vdso[..].into(), ..stream })
+        Ok(MigrationStream {
+            renumbers_files,
+            takes_mounts,
+            target_vdso: vdso[..].into(),
+            ..stream
+        })
     }
 
-    /// Creates an in-process migration stream for taking a checkpoint. The caller writes the messages to a
-    /// file and responds as a migration's target would.
+    /// Creates an in-process migration stream for taking a checkpoint. The caller writes the
+    /// messages to a file and responds as a migration's target would.
     pub(super) fn local(
         cancel: &CancellationToken,
     ) -> (MigrationStream, CheckpointMessages, ResponseSender<MigrateResponse>) {
@@ -127,7 +136,11 @@ impl MigrationStream {
         // The first message is only a placeholder for a migration's start message.
         let messages = Box::pin(messages.skip(1));
         let answers = Box::pin(ReceiverStream::new(answers));
-        (MigrationStream::new(outbox, crate::transfer::versions().newest, answers), messages, answer)
+        (
+            MigrationStream::new(outbox, crate::transfer::versions().newest, answers),
+            messages,
+            answer,
+        )
     }
 
     fn new(outbox: Outbox, version: u32, answers: Responses) -> MigrationStream {
@@ -153,16 +166,21 @@ impl MigrationStream {
         let (items, messages) =
             self.outbox.new_memory_stream(start_message(migration, Vec::new(), self.version));
         let mut target = rpc::peer_client(machine, &migration.peer, migration.peer_address)?;
-        let answers =
-            target.migrate_memory(messages).await.map_err(|status| target_error(migration, &status))?;
+        let answers = target
+            .migrate_memory(messages)
+            .await
+            .map_err(|status| target_error(migration, &status))?;
         self.outbox.add_memory_stream(items.clone());
-        self.memory_streams.lock().await.push(MemoryStream { items, responses: answers.into_inner() });
+        self.memory_streams
+            .lock()
+            .await
+            .push(MemoryStream { items, responses: answers.into_inner() });
         Ok(())
     }
 
-    /// Waits until the migration's target has stored all memory pages sent on the parallel connections. Newer
-    /// copies of those pages may be sent only after this returns, because they could otherwise overtake the
-    /// older ones.
+    /// Waits until the migration's target has stored all memory pages sent on the parallel
+    /// connections. Newer copies of those pages may be sent only after this returns, because they
+    /// could otherwise overtake the older ones.
     pub(super) async fn flush(&self, number: u32) -> Result<()> {
         let mut streams = self.memory_streams.lock().await;
         for stream in streams.iter() {
@@ -174,15 +192,16 @@ impl MigrationStream {
                 anyhow!("memory stream failed on the target: {}", agent_error_message(&status))
             })?;
             let answer = answer.and_then(|answer| answer.message);
-            let stored = matches!(&answer, Some(ResponseMessage::Stored(stored)) if stored.round == number);
+            let stored =
+                matches!(&answer, Some(ResponseMessage::Stored(stored)) if stored.round == number);
             ensure!(stored, "unexpected response from the target on a memory stream: {answer:?}");
         }
         self.outbox.begin_round();
         Ok(())
     }
 
-    /// Closes the parallel connections for memory pages, so that all further data is sent in order on the
-    /// migration's main connection. Call [`MigrationStream::flush`] first.
+    /// Closes the parallel connections for memory pages, so that all further data is sent in order
+    /// on the migration's main connection. Call [`MigrationStream::flush`] first.
     pub(super) async fn close_memory_streams(&self) {
         self.outbox.close_memory_streams();
         self.memory_streams.lock().await.clear();
@@ -192,9 +211,11 @@ impl MigrationStream {
     pub(super) async fn stored(&self) -> Result<MigrateStored> {
         match self.next_response().await? {
             ResponseMessage::Stored(stored) => Ok(stored),
-            ResponseMessage::Received(_) | ResponseMessage::Ready(_) | ResponseMessage::Baseline(_) => {
-                Err(anyhow!("unexpected response from the target while waiting for a round acknowledgment"))
-            }
+            ResponseMessage::Received(_)
+            | ResponseMessage::Ready(_)
+            | ResponseMessage::Baseline(_) => Err(anyhow!(
+                "unexpected response from the target while waiting for a round acknowledgment"
+            )),
         }
     }
 
@@ -206,14 +227,16 @@ impl MigrationStream {
         }
     }
 
-    /// Notifies the target that the task is about to be frozen, and waits until the target is ready.
+    /// Notifies the target that the task is about to be frozen, and waits until the target is
+    /// ready.
     pub(super) async fn announce_freeze(self) -> Result<()> {
         let asked_us = unix_us();
         self.outbox.put_async(OutboxItem::Control(Message::Freezing(MigrateFreezing {}))).await?;
 
         loop {
             if let ResponseMessage::Ready(target_us) = self.next_response().await? {
-                self.clock_offset_us.store(offset_us(target_us, asked_us..=unix_us()), Ordering::Relaxed);
+                self.clock_offset_us
+                    .store(offset_us(target_us, asked_us..=unix_us()), Ordering::Relaxed);
                 return Ok(());
             }
         }
@@ -230,8 +253,9 @@ impl MigrationStream {
         Ok(())
     }
 
-    /// Tells the migration's target why the migration failed and waits for its acknowledgment, so that source
-    /// and target report the same reason. If the target failed first, returns the target's reason.
+    /// Tells the migration's target why the migration failed and waits for its acknowledgment, so
+    /// that source and target report the same reason. If the target failed first, returns the
+    /// target's reason.
     pub(super) async fn fail(&self, reason: String) -> Option<String> {
         let target_reason = async {
             self.outbox.fail(reason.clone()).await;
@@ -243,8 +267,11 @@ impl MigrationStream {
             }
         };
         // A timeout is ignored, since the target may be gone.
-        let target_reason =
-            timeout(FAILURE_TIMEOUT, target_reason).await.ok().flatten().filter(|other| *other != reason);
+        let target_reason = timeout(FAILURE_TIMEOUT, target_reason)
+            .await
+            .ok()
+            .flatten()
+            .filter(|other| *other != reason);
         self.close_reason.get().cloned().or(target_reason)
     }
 
@@ -253,7 +280,10 @@ impl MigrationStream {
         let answer = answer.map_err(|status| {
             anyhow!("{}", self.close_reason.get_or_init(|| agent_error_message(&status)))
         })?;
-        let answer = answer.context("the target closed the stream before the transfer completed")?;
-        answer.message.context("the target sent a response that this agent version does not support")
+        let answer =
+            answer.context("the target closed the stream before the transfer completed")?;
+        answer
+            .message
+            .context("the target sent a response that this agent version does not support")
     }
 }

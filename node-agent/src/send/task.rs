@@ -1,19 +1,19 @@
 //! Inspects a task's containers before a migration or checkpoint touches them.
 
-use super::identity::TaskFiles;
-use crate::instance::{
-    InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir, dump_free_bytes,
-    recreate_dir, volumes,
-};
-use crate::machine::{Machine, share_seen_by};
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, ensure};
 use dray_agent_core::identity::FileIdentity;
 use dray_linux::mount_view::MountView;
 use dray_migration::dirty::MountPoints;
 use dray_migration::preflight::{
-    Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit, confirm_blockers,
-    confirm_shared_locks, find_overwritten_mapping, find_shared_locks, find_shared_open_file,
-    have_unix_connection, inspect, inspect_frozen, inspect_passively, quick_inspect, summarize, wait_for_aio,
+    Blocker, PreflightError, PreflightReport, TargetRequirements, check_memory_limit,
+    confirm_blockers, confirm_shared_locks, find_overwritten_mapping, find_shared_locks,
+    find_shared_open_file, have_unix_connection, inspect, inspect_frozen, inspect_passively,
+    quick_inspect, summarize, wait_for_aio,
 };
 use dray_migration::{DumpSpec, Freezer, SharedNamespaces, watches};
 use dray_model::assignment::Assignment;
@@ -21,28 +21,33 @@ use dray_model::ids::InstanceId;
 use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::spec::{HostPath, MigrationEngine, Verification};
 use dray_runtime::{Adopted, Container, MountBacking, ShimState};
-use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-/// Approximate bytes that CRIU writes per process in addition to its memory: mappings, file descriptors and
-/// dirty file-backed pages.
+use super::identity::TaskFiles;
+use crate::instance::{
+    InstanceContainer, TaskDemand, active_containers, criu_logs, disk_bytes, dump_dir,
+    dump_free_bytes, recreate_dir, volumes,
+};
+use crate::machine::{Machine, share_seen_by};
+
+/// Approximate bytes that CRIU writes per process in addition to its memory: mappings, file
+/// descriptors and dirty file-backed pages.
 const PER_PROCESS_IMAGE_BYTES: u64 = 256 << 10;
 
 /// One of the preflight checks of a container, given its init process, its freezer and its mounts.
 type Check = fn(i32, &Freezer, &[PathBuf]) -> Result<PreflightReport, PreflightError>;
 
-/// A running container to be dumped, with its CRIU options and the results of its pre-migration inspection.
+/// A running container to be dumped, with its CRIU options and the results of its pre-migration
+/// inspection.
 #[derive(Debug, Clone)]
 pub(crate) struct DumpCandidate {
     pub(crate) container: Container,
     pub(crate) state: ShimState,
     pub(crate) spec: DumpSpec,
-    /// What the preflight check found in the container and its sidecars, such as anything that prevents a
-    /// migration.
+    /// What the preflight check found in the container and its sidecars, such as anything that
+    /// prevents a migration.
     pub(crate) report: PreflightReport,
-    /// The whole task's file systems. Only [`DumpCandidate::inspect`] finds them, for the main container.
+    /// The whole task's file systems. Only [`DumpCandidate::inspect`] finds them, for the main
+    /// container.
     pub(super) files: TaskFiles,
     pub(super) member: InstanceContainer,
     /// The task's other containers. Empty unless this is the main container.
@@ -93,19 +98,21 @@ impl DumpCandidate {
         Ok(main)
     }
 
-    /// Adds what a checkpoint doesn't need: the offer of the task's mounts, and file locks on shared
-    /// paths as blockers, in the report and at the freeze.
+    /// Adds what a checkpoint doesn't need: the offer of the task's mounts, and file locks on
+    /// shared paths as blockers, in the report and at the freeze.
     pub(crate) fn for_migration(
         mut self,
         machine: &Machine,
         assignment: &Assignment,
     ) -> Result<DumpCandidate> {
         let id = self.member.instance.clone();
-        let task = assignment.tasks.get(&id.task).context("the task is not assigned to this node")?;
+        let task =
+            assignment.tasks.get(&id.task).context("the task is not assigned to this node")?;
         self.files.identity.mounts = super::handover::offer(machine, &id, task, assignment)?;
 
         for (member, container) in InstanceContainer::containers(&id, task) {
-            let one = match self.sidecars.iter_mut().find(|one| one.member.number == member.number) {
+            let one = match self.sidecars.iter_mut().find(|one| one.member.number == member.number)
+            {
                 Some(sidecar) => sidecar,
                 None if member.number == 0 => &mut self,
                 None => continue,
@@ -122,8 +129,13 @@ impl DumpCandidate {
         Ok(self)
     }
 
-    /// Returns the container's host paths by their mount points, in which the image's symlinks are resolved.
-    fn host_mounts(&self, machine: &Machine, paths: &[HostPath]) -> Result<BTreeMap<PathBuf, String>> {
+    /// Returns the container's host paths by their mount points, in which the image's symlinks are
+    /// resolved.
+    fn host_mounts(
+        &self,
+        machine: &Machine,
+        paths: &[HostPath],
+    ) -> Result<BTreeMap<PathBuf, String>> {
         let mut found = BTreeMap::new();
         for host in paths {
             for mount in machine.bundle(&self.member)?.spec.mounts().iter().flatten() {
@@ -135,13 +147,19 @@ impl DumpCandidate {
         Ok(found)
     }
 
-    /// Finds the paths where the container has another share than its node, by which targets are chosen.
-    fn replaced_shares(&self, machine: &Machine, mounts: &BTreeMap<PathBuf, String>) -> Result<Vec<Blocker>> {
+    /// Finds the paths where the container has another share than its node, by which targets are
+    /// chosen.
+    fn replaced_shares(
+        &self,
+        machine: &Machine,
+        mounts: &BTreeMap<PathBuf, String>,
+    ) -> Result<Vec<Blocker>> {
         let mut blockers = Vec::new();
         for (point, host_path) in mounts {
             let Some(offered) = machine.shares.borrow().identity(host_path) else { continue };
 
-            let view = MountView::of(self.spec.init).context("failed to find the container's mounts")?;
+            let view =
+                MountView::of(self.spec.init).context("failed to find the container's mounts")?;
             if share_seen_by(view.dir(), point) != Some(offered) {
                 blockers.push(Blocker::ReplacedShare { path: host_path.into() });
             }
@@ -154,7 +172,8 @@ impl DumpCandidate {
         [self].into_iter().chain(&self.sidecars)
     }
 
-    /// Returns a migration blocker if two of the task's containers have the same pipe or deleted file open.
+    /// Returns a migration blocker if two of the task's containers have the same pipe or deleted
+    /// file open.
     pub(super) fn shared_file_blocker(&self) -> Result<Option<Blocker>> {
         if self.sidecars.is_empty() {
             return Ok(None);
@@ -177,7 +196,8 @@ impl DumpCandidate {
         }
     }
 
-    /// Returns the container's mount points, each with whether its files are transferred one by one.
+    /// Returns the container's mount points, each with whether its files are transferred one by
+    /// one.
     pub(super) fn mount_points(&self) -> MountPoints {
         let mounts = self
             .state
@@ -198,7 +218,11 @@ impl DumpCandidate {
             .ino())
     }
 
-    fn inspect_container(machine: &Machine, id: &InstanceContainer, check: Check) -> Result<DumpCandidate> {
+    fn inspect_container(
+        machine: &Machine,
+        id: &InstanceContainer,
+        check: Check,
+    ) -> Result<DumpCandidate> {
         let Adopted::Live(container, state) = machine.adopt(id)? else {
             return Err(anyhow!("the container is not running"));
         };
@@ -218,8 +242,8 @@ impl DumpCandidate {
             max_downtime: None,
         };
         let mut report = check(init, &spec.freezer, &spec.mounts)?;
-        let watches =
-            dangling_watches(machine, id, &spec).context("failed to inspect the inotify watches")?;
+        let watches = dangling_watches(machine, id, &spec)
+            .context("failed to inspect the inotify watches")?;
         report.blockers.extend(watches);
         report.blockers.extend(find_overwritten_mapping(&spec, &machine.bundle(id)?.upper_dir())?);
 
@@ -252,17 +276,21 @@ impl DumpCandidate {
             first_id: machine.config.first_id,
             ..needs
         };
-        let identity =
-            FileIdentity { allows_renumbering: params.allow_file_renumbering, ..self.files.identity.clone() };
+        let identity = FileIdentity {
+            allows_renumbering: params.allow_file_renumbering,
+            ..self.files.identity.clone()
+        };
         let volume_bytes = volumes(machine, id)?
             .values()
-            .filter_map(|local| Some((local.dir_name()?.lineage().to_owned(), local.stored_bytes())))
+            .filter_map(|local| {
+                Some((local.dir_name()?.lineage().to_owned(), local.stored_bytes()))
+            })
             .collect();
         Ok(TaskDemand { needs, volume_bytes, written_bytes: self.files.written_bytes, identity })
     }
 
-    /// Returns whether a quick inspection of the running containers finds nothing that prevents migration.
-    /// Repeated before the freeze, because the task may have changed during pre-copy.
+    /// Returns whether a quick inspection of the running containers finds nothing that prevents
+    /// migration. Repeated before the freeze, because the task may have changed during pre-copy.
     pub(super) fn seems_migratable(&self) -> bool {
         self.all().all(|DumpCandidate { spec, .. }| {
             quick_inspect(spec.init, &spec.freezer, &spec.mounts)
@@ -270,8 +298,9 @@ impl DumpCandidate {
         })
     }
 
-    /// Fails if something that prevents migration appeared during pre-copy and is not just transient.
-    /// A fork is left to [`DumpCandidate::check_frozen`], after which a migration can go on.
+    /// Fails if something that prevents migration appeared during pre-copy and is not just
+    /// transient. A fork is left to [`DumpCandidate::check_frozen`], after which a migration can go
+    /// on.
     pub(super) fn check_again(&self) -> Result<()> {
         self.check_each(|spec| {
             let mut blockers = confirm_blockers(spec.init, &spec.freezer, &spec.mounts)?.blockers;
@@ -282,10 +311,12 @@ impl DumpCandidate {
 
     /// Returns whether the copy of a container is known not to fit its memory limit right now.
     pub(super) fn is_over_memory_limit(&self) -> bool {
-        self.all().any(|one| matches!(check_memory_limit(one.spec.init, &one.spec.freezer), Ok(Some(_))))
+        self.all()
+            .any(|one| matches!(check_memory_limit(one.spec.init, &one.spec.freezer), Ok(Some(_))))
     }
 
-    /// Returns the blockers that the running containers have now. Only a thorough check finds pending connections.
+    /// Returns the blockers that the running containers have now. Only a thorough check finds
+    /// pending connections.
     pub(super) fn current_blockers(&self, is_thorough: bool) -> Result<Vec<Blocker>> {
         let check: Check = if is_thorough { inspect } else { confirm_blockers };
         let mut all = PreflightReport::default();
@@ -301,13 +332,16 @@ impl DumpCandidate {
 
     /// Fails if the frozen containers hold a lock that other nodes can see.
     pub(super) fn check_shared_locks(&self) -> Result<()> {
-        self.all().try_for_each(|one| ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?))
+        self.all().try_for_each(|one| {
+            ensure_no_blockers(&find_shared_locks(&one.spec, &one.shared_mounts)?)
+        })
     }
 
     /// Fails if the task has overwritten a mapped file since its inspection.
     pub(super) fn check_mapped_files(&self, machine: &Machine) -> Result<()> {
         for one in self.all() {
-            let blocker = find_overwritten_mapping(&one.spec, &machine.bundle(&one.member)?.upper_dir())?;
+            let blocker =
+                find_overwritten_mapping(&one.spec, &machine.bundle(&one.member)?.upper_dir())?;
             ensure_no_blockers(blocker.as_slice())?;
         }
         Ok(())
@@ -321,7 +355,8 @@ impl DumpCandidate {
     /// Waits until the frozen containers' AIO requests have completed, and fails if they don't.
     pub(super) fn wait_for_aio(&self) -> Result<()> {
         self.check_each(|spec| {
-            let blocker = wait_for_aio(&spec.freezer).context("failed to check for AIO requests")?;
+            let blocker =
+                wait_for_aio(&spec.freezer).context("failed to check for AIO requests")?;
             Ok(blocker.into_iter().collect())
         })
     }
@@ -335,15 +370,24 @@ impl DumpCandidate {
     }
 
     /// Returns all source-side blockers that prevent migrating the task.
-    pub(crate) fn blockers(&self, machine: &Machine, params: MigrationParams) -> Result<Vec<Blocker>> {
+    pub(crate) fn blockers(
+        &self,
+        machine: &Machine,
+        params: MigrationParams,
+    ) -> Result<Vec<Blocker>> {
         let needed = checkpoint_bytes(&self.report, params.dirty_tracking);
         let available = dump_free_bytes(machine)?;
-        let no_space = (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
+        let no_space =
+            (needed > available).then_some(Blocker::SourceRunDirFull { needed, available });
         Ok(self.report.blockers.iter().cloned().chain(no_space).collect())
     }
 }
 
-fn dangling_watches(machine: &Machine, member: &InstanceContainer, spec: &DumpSpec) -> Result<Vec<Blocker>> {
+fn dangling_watches(
+    machine: &Machine,
+    member: &InstanceContainer,
+    spec: &DumpSpec,
+) -> Result<Vec<Blocker>> {
     let bundle = machine.bundle(member)?;
     let mut layers = bundle.layers.clone();
     layers.push(bundle.upper_dir());
@@ -364,8 +408,8 @@ pub(super) fn ensure_no_blockers(blockers: &[Blocker]) -> Result<()> {
     Ok(())
 }
 
-/// Estimates the size of a task's CRIU images: the memory that the node agent doesn't transfer itself, plus a
-/// per-process overhead.
+/// Estimates the size of a task's CRIU images: the memory that the node agent doesn't transfer
+/// itself, plus a per-process overhead.
 fn checkpoint_bytes(report: &PreflightReport, dirty_tracking: DirtyTracking) -> u64 {
     let memory = match dirty_tracking {
         DirtyTracking::WriteProtect | DirtyTracking::SoftDirty => 0,
@@ -389,7 +433,10 @@ mod tests {
             ghost_bytes: 300,
             ..PreflightReport::default()
         };
-        assert_eq!(checkpoint_bytes(&report, DirtyTracking::WriteProtect), 300 + 2 * PER_PROCESS_IMAGE_BYTES);
+        assert_eq!(
+            checkpoint_bytes(&report, DirtyTracking::WriteProtect),
+            300 + 2 * PER_PROCESS_IMAGE_BYTES
+        );
         assert_eq!(
             checkpoint_bytes(&report, DirtyTracking::None),
             (1 << 30) + 370 + 2 * PER_PROCESS_IMAGE_BYTES

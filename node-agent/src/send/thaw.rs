@@ -1,9 +1,8 @@
 //! Resumes a frozen container on the source node.
 
-use super::frozen::{self, FrozenContainer};
-use super::{MigrationSource, lift_throttle};
-use crate::instance::{InstanceContainer, active_containers, live, remove_dump};
-use crate::machine::Machine;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
 use anyhow::Result;
 use dray_agent_core::InstanceEvent;
 use dray_migration::traced::wait_untraced;
@@ -11,8 +10,11 @@ use dray_migration::{PostDumpAction, chroot, sockets};
 use dray_model::ids::InstanceId;
 use dray_network::IncomingBuffer;
 use dray_runtime::Adopted;
-use std::net::Ipv4Addr;
-use std::time::Duration;
+
+use super::frozen::{self, FrozenContainer};
+use super::{MigrationSource, lift_throttle};
+use crate::instance::{InstanceContainer, active_containers, live, remove_dump};
+use crate::machine::Machine;
 
 /// Timeout for a CRIU process started by a previous agent to detach from a container.
 const CRIU_DETACH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,8 +36,8 @@ pub(crate) async fn thaw(source: &MigrationSource, id: &InstanceId) -> InstanceE
     }
 }
 
-/// Thaws a container after an aborted migration or a completed checkpoint. On failure, the container stays
-/// frozen.
+/// Thaws a container after an aborted migration or a completed checkpoint. On failure, the
+/// container stays frozen.
 pub(crate) async fn try_thaw(source: &MigrationSource, id: &InstanceId) -> Result<()> {
     let task = source.node.task(id)?;
     let FrozenContainer { packets, dump, volumes, .. } = source.frozen.take(id).unwrap_or_default();
@@ -49,8 +51,8 @@ pub(crate) async fn try_thaw(source: &MigrationSource, id: &InstanceId) -> Resul
     thaw_detached(source, id, task.ip, packets).await
 }
 
-/// Thaws a container that CRIU no longer holds and delivers its buffered packets. Only the node that owns the
-/// task may call this. On failure, the container stays frozen.
+/// Thaws a container that CRIU no longer holds and delivers its buffered packets. Only the node
+/// that owns the task may call this. On failure, the container stays frozen.
 pub(crate) async fn thaw_detached(
     source: &MigrationSource,
     id: &InstanceId,
@@ -73,8 +75,8 @@ pub(crate) async fn thaw_detached(
     Ok(())
 }
 
-/// Thaws all of a task's containers on this node. The main container goes last, so that if the agent crashes
-/// partway, the restarted agent finds it frozen and thaws all of them.
+/// Thaws all of a task's containers on this node. The main container goes last, so that if the
+/// agent crashes partway, the restarted agent finds it frozen and thaws all of them.
 pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active_containers(machine, id)?.iter().skip(1) {
         if let Adopted::Live(container, _) = machine.adopt(member)? {
@@ -85,8 +87,8 @@ pub(crate) fn resume(machine: &Machine, id: &InstanceId) -> Result<()> {
     Ok(())
 }
 
-/// Prepares a frozen container to resume: waits for CRIU's ptrace to detach, takes the container's sockets
-/// out of `TCP_REPAIR` mode and restores its CPU quota.
+/// Prepares a frozen container to resume: waits for CRIU's ptrace to detach, takes the container's
+/// sockets out of `TCP_REPAIR` mode and restores its CPU quota.
 fn repair(machine: &Machine, id: &InstanceId) -> Result<()> {
     for member in active_containers(machine, id)?.iter() {
         repair_container(machine, member)?;

@@ -1,8 +1,15 @@
 //! Throttles the CPU of a task that dirties memory faster than it can be copied.
 //!
-//! Before the CPU quota is lowered, the original quota is saved to a file in the container's runtime
-//! directory. The quota is restored from that file at the end of pre-copy, after a failed migration, or by a
-//! restarted agent.
+//! Before the CPU quota is lowered, the original quota is saved to a file in the container's
+//! runtime directory. The quota is restored from that file at the end of pre-copy, after a failed
+//! migration, or by a restarted agent.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result};
+use dray_model::ids::InstanceId;
+use dray_runtime::{Cgroup, CpuQuota};
 
 use crate::files::{PathContext as _, read_json, write_json};
 use crate::instance::{
@@ -10,11 +17,6 @@ use crate::instance::{
 };
 use crate::machine::Machine;
 use crate::transfer::clock::micros;
-use anyhow::{Context as _, Result};
-use dray_model::ids::InstanceId;
-use dray_runtime::{Cgroup, CpuQuota};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 /// Minimum interval over which a task's CPU usage is measured.
 const MIN_CPU_SAMPLE_TIME: Duration = Duration::from_millis(20);
@@ -26,7 +28,9 @@ pub(super) struct Throttle(Vec<Quota>);
 impl Throttle {
     pub(super) fn new(machine: &Machine, id: &InstanceId) -> Result<Throttle> {
         let members = active_containers(machine, id)?;
-        Ok(Throttle(members.iter().map(|member| Quota::new(machine, member)).collect::<Result<_>>()?))
+        Ok(Throttle(
+            members.iter().map(|member| Quota::new(machine, member)).collect::<Result<_>>()?,
+        ))
     }
 
     /// Limits each container to `permille` thousandths of its unthrottled CPU usage.
@@ -45,7 +49,8 @@ impl Throttle {
 struct Quota {
     file: PathBuf,
     cgroup: Cgroup,
-    /// When CPU usage measurement started, and the container's cumulative CPU time at that point, in µs.
+    /// When CPU usage measurement started, and the container's cumulative CPU time at that point,
+    /// in µs.
     since: (Instant, u64),
     /// Unthrottled CPU usage in millicores. Measured on first use.
     used_millis: Option<u64>,
@@ -66,7 +71,8 @@ impl Quota {
                 *self.used_millis.insert(self.measure()?)
             }
         };
-        self.cgroup.set_cpu_quota(CpuQuota::from_millis(used_millis * u64::from(permille) / 1000))?;
+        self.cgroup
+            .set_cpu_quota(CpuQuota::from_millis(used_millis * u64::from(permille) / 1000))?;
         Ok(())
     }
 
@@ -88,8 +94,8 @@ pub(crate) fn lift_throttle(machine: &Machine, id: &InstanceId) -> Result<()> {
     members.iter().rev().try_for_each(|id| lift(&file(machine, id), &machine.cgroup(id)))
 }
 
-/// Returns whether a migration has throttled a task's CPU, in which case its saved CPU quota will be restored
-/// later.
+/// Returns whether a migration has throttled a task's CPU, in which case its saved CPU quota will
+/// be restored later.
 pub(crate) fn is_throttled(machine: &Machine, id: &InstanceId) -> bool {
     file(machine, id).exists()
 }
@@ -98,8 +104,8 @@ fn file(machine: &Machine, id: &impl ContainerName) -> PathBuf {
     machine.instance_dir(id).join("throttle.json")
 }
 
-/// Saves a container's original CPU quota to `file`. An existing file is kept, because the current quota may
-/// already be a throttled one.
+/// Saves a container's original CPU quota to `file`. An existing file is kept, because the current
+/// quota may already be a throttled one.
 fn persist(file: &Path, quota: CpuQuota) -> Result<()> {
     if file.exists() { Ok(()) } else { write_json(file, &quota) }
 }

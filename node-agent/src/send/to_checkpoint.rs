@@ -1,17 +1,9 @@
-//! Takes a checkpoint by running the source side of a migration with a local file as the destination.
+//! Takes a checkpoint by running the source side of a migration with a local file as the
+//! destination.
 
-use super::migration::{TransferFailure, failed_while_running, preflight, unthrottle};
-use super::outgoing::{OutgoingTransfer, TransferRequest};
-use super::stream::{CheckpointMessages, MigrationStream};
-use super::task::DumpCandidate;
-use super::{MigrationSource, thaw};
-use crate::machine::blocking;
-use crate::rpc::{self, ResponseSender};
-use crate::storage::checkpoint::{
-    CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter, describe,
-    ensure_chain, refresh,
-};
-use crate::transfer::clock::micros;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
 use anyhow::{Context as _, Result, anyhow, bail};
 use dray_agent_core::InstanceEvent;
 use dray_linux::clock::unix_us;
@@ -23,10 +15,21 @@ use dray_model::spec::MigrationEngine;
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateResponse, MigrateStored, migrate_response};
 use futures::StreamExt as _;
-use std::path::{Path, PathBuf};
-use std::time::Instant;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
+
+use super::migration::{TransferFailure, failed_while_running, preflight, unthrottle};
+use super::outgoing::{OutgoingTransfer, TransferRequest};
+use super::stream::{CheckpointMessages, MigrationStream};
+use super::task::DumpCandidate;
+use super::{MigrationSource, thaw};
+use crate::machine::blocking;
+use crate::rpc::{self, ResponseSender};
+use crate::storage::checkpoint::{
+    CheckpointChain, CheckpointHeader, CheckpointStore, CheckpointTrailer, CheckpointWriter,
+    describe, ensure_chain, refresh,
+};
+use crate::transfer::clock::micros;
 
 /// Takes a checkpoint and resumes the container. The container stays frozen if it is to be stopped
 /// afterwards, or if thawing fails.
@@ -37,16 +40,24 @@ pub(crate) async fn take_checkpoint(
     cancel: &CancellationToken,
 ) -> InstanceEvent {
     let job = CheckpointJob { source, id, assigned, cancel, began: Instant::now() };
-    // Outlives the error handling: removing a large file is slow, and the task may still be throttled.
+    // Outlives the error handling: removing a large file is slow, and the task may still be
+    // throttled.
     let temp_file = source.checkpoints.store.temp_file();
     let taken = match &temp_file {
         Ok(path) => job.run(path).await,
-        Err(error) => Err(failed_while_running(anyhow!("failed to name the checkpoint file: {error}"))),
+        Err(error) => {
+            Err(failed_while_running(anyhow!("failed to name the checkpoint file: {error}")))
+        }
     };
     match taken {
         Ok(event) => event,
         Err(TransferFailure { cause, frozen, .. }) => {
-            tracing::warn!(instance = %id, checkpoint = %assigned.checkpoint, frozen, "failed to take checkpoint: {cause:#}");
+            tracing::warn!(
+                instance = %id,
+                checkpoint = %assigned.checkpoint,
+                frozen,
+                "failed to take checkpoint: {cause:#}"
+            );
             if !frozen {
                 unthrottle(source, id).await;
             }
@@ -65,15 +76,20 @@ struct CheckpointJob<'a> {
 
 impl CheckpointJob<'_> {
     async fn run(&self, temp_file: &Path) -> Result<InstanceEvent, TransferFailure> {
-        let CheckpointAction::Take { leave_running, params, deadline_ms, .. } = self.assigned.action else {
-            return Err(failed_while_running(anyhow!("this node is not assigned to take the checkpoint")));
+        let CheckpointAction::Take { leave_running, params, deadline_ms, .. } =
+            self.assigned.action
+        else {
+            return Err(failed_while_running(anyhow!(
+                "this node is not assigned to take the checkpoint"
+            )));
         };
         let CheckpointJob { source, id, cancel, .. } = *self;
         // A checkpoint holds CRIU's images, whatever engine the workload migrates with.
         let params = MigrationParams { engine: MigrationEngine::Criu, ..params };
         let candidate = preflight(source, id, params, None).await.map_err(failed_while_running)?;
         let had_locks = candidate.files.identity.sensitive_file.is_some();
-        let writer = self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
+        let writer =
+            self.open(temp_file, &candidate, params).await.map_err(failed_while_running)?;
         let (stream, messages, responses) = MigrationStream::local(self.cancel);
         let writing = tokio::task::spawn_blocking(move || write(writer, messages, &responses));
         let request = TransferRequest {
@@ -92,9 +108,12 @@ impl CheckpointJob<'_> {
         }
         let stats = sent?;
         if leave_running {
-            thaw::try_thaw(self.source, self.id).await.map_err(|cause| TransferFailure::new(cause, true))?;
+            thaw::try_thaw(self.source, self.id)
+                .await
+                .map_err(|cause| TransferFailure::new(cause, true))?;
         }
-        let freeze_us = frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
+        let freeze_us =
+            frozen_us(&stats).map_or(0, |frozen_us| unix_us().saturating_sub(frozen_us));
         let finished = async {
             let writer = writing.await.context("worker thread panicked")??;
             let at_ms = frozen_us(&stats).unwrap_or_default() / 1000;
@@ -107,7 +126,8 @@ impl CheckpointJob<'_> {
             };
             self.finish(temp_file, writer, stats, at_ms).await
         };
-        let (file, stats) = finished.await.map_err(|cause| TransferFailure::new(cause, !leave_running))?;
+        let (file, stats) =
+            finished.await.map_err(|cause| TransferFailure::new(cause, !leave_running))?;
         Ok(InstanceEvent::Captured { file, stats, frozen: !leave_running })
     }
 
@@ -164,7 +184,11 @@ impl CheckpointJob<'_> {
     }
 }
 
-fn create_writer(path: &Path, header: &CheckpointHeader, base: &[PathBuf]) -> Result<CheckpointWriter> {
+fn create_writer(
+    path: &Path,
+    header: &CheckpointHeader,
+    base: &[PathBuf],
+) -> Result<CheckpointWriter> {
     let mut base = if base.is_empty() { None } else { Some(CheckpointChain::open(base)?) };
     CheckpointWriter::create(path, header, base.as_mut())
 }
@@ -174,8 +198,8 @@ fn frozen_us(stats: &MigrationStats) -> Option<u64> {
     stats.steps.iter().find(|step| step.name == "freeze").map(|step| step.started_us)
 }
 
-/// Writes all messages of a migration stream to the checkpoint file, and acknowledges them as a migration's
-/// target would. Errors are also reported to the code that sends the messages.
+/// Writes all messages of a migration stream to the checkpoint file, and acknowledges them as a
+/// migration's target would. Errors are also reported to the code that sends the messages.
 fn write(
     mut writer: CheckpointWriter,
     mut messages: CheckpointMessages,

@@ -1,16 +1,19 @@
-//! Postpones a freeze while something blocks it that passes by itself, such as a login in progress or an `exec`
-//! command. Pre-copy continues meanwhile, so the task is neither frozen in vain nor for longer.
+//! Postpones a freeze while something blocks it that passes by itself, such as a login in progress
+//! or an `exec` command. Pre-copy continues meanwhile, so the task is neither frozen in vain nor
+//! for longer.
 
-use super::execs::ExecEviction;
-use super::task::{DumpCandidate, blocks, ensure_no_blockers};
-use crate::handle::NodeHandle;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result};
 use dray_migration::preflight::deferred::{DEFERRED_HANDSHAKE_TIMEOUT, DeferAcceptPorts};
 use dray_migration::preflight::diag::pending_sockets;
 use dray_migration::preflight::{Blocker, TRANSIENT_BLOCKER_TIMEOUT, summarize};
 use dray_model::spec::MigrationEngine;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+
+use super::execs::ExecEviction;
+use super::task::{DumpCandidate, blocks, ensure_no_blockers};
+use crate::handle::NodeHandle;
 
 /// How long an `exec` command may still run once its task is ready to be frozen.
 pub(crate) const EXEC_GRACE: Duration = Duration::from_secs(10);
@@ -22,7 +25,8 @@ const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) struct TransientBlockers {
     candidate: DumpCandidate,
     node: NodeHandle,
-    /// `None` for checkpoints and the balancer's migrations, which wait only for sockets, and end no commands.
+    /// `None` for checkpoints and the balancer's migrations, which wait only for sockets, and end
+    /// no commands.
     execs: Option<ExecEviction>,
     /// See [`super::freeze::FreezeAttempt::wait_for_closed_sockets`].
     waits_for_closed_sockets: bool,
@@ -56,14 +60,15 @@ impl TransientBlockers {
         }
     }
 
-    /// Returns whether a task that is otherwise ready to be frozen must keep running for now. `is_urgent` says that
-    /// the migration has timed out, or that its group is being frozen.
+    /// Returns whether a task that is otherwise ready to be frozen must keep running for now.
+    /// `is_urgent` says that the migration has timed out, or that its group is being frozen.
     ///
     /// # Errors
     /// Fails if a blocker won't pass, or hasn't in time.
     pub(super) fn should_wait(&mut self, engine: MigrationEngine, is_urgent: bool) -> Result<bool> {
         let waited = self.ready_at.get_or_insert_with(Instant::now).elapsed();
-        Ok(self.has_blockers(engine, waited, is_urgent)? || (!is_urgent && self.has_busy_sockets(waited)?))
+        Ok(self.has_blockers(engine, waited, is_urgent)?
+            || (!is_urgent && self.has_busy_sockets(waited)?))
     }
 
     /// Returns the time until the next pre-copy round. It grows, so that a long wait sends little.
@@ -72,25 +77,35 @@ impl TransientBlockers {
         (waited / 10).clamp(Duration::from_millis(50), Duration::from_millis(500))
     }
 
-    fn has_blockers(&mut self, engine: MigrationEngine, waited: Duration, is_urgent: bool) -> Result<bool> {
+    fn has_blockers(
+        &mut self,
+        engine: MigrationEngine,
+        waited: Duration,
+        is_urgent: bool,
+    ) -> Result<bool> {
         let Some(execs) = &self.execs else { return Ok(false) };
-        if self.found.is_empty() || self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL) {
+        if self.found.is_empty()
+            || self.checked_at.is_none_or(|at| at.elapsed() >= RECHECK_INTERVAL)
+        {
             let is_thorough = !self.found.iter().all(Blocker::is_passing_fork);
             self.found = self.candidate.current_blockers(is_thorough)?;
             self.found.retain(|blocker| blocks(blocker, engine));
             self.checked_at = Some(Instant::now());
         }
-        let since =
-            |one: &Blocker| self.blocked_since.get(&one.timeout()).copied().unwrap_or_else(Instant::now);
-        self.blocked_since = self.found.iter().map(|blocker| (blocker.timeout(), since(blocker))).collect();
+        let since = |one: &Blocker| {
+            self.blocked_since.get(&one.timeout()).copied().unwrap_or_else(Instant::now)
+        };
+        self.blocked_since =
+            self.found.iter().map(|blocker| (blocker.timeout(), since(blocker))).collect();
         if self.found.is_empty() {
             return Ok(false);
         }
-        let is_overdue =
-            is_urgent && self.urgent_at.get_or_insert_with(Instant::now).elapsed() >= URGENT_TIMEOUT;
+        let is_overdue = is_urgent
+            && self.urgent_at.get_or_insert_with(Instant::now).elapsed() >= URGENT_TIMEOUT;
         let has_expired = |blocker: &&Blocker| {
             is_overdue
-                || self.blocked_since[&blocker.timeout()].elapsed() >= blocker.timeout().unwrap_or_default()
+                || self.blocked_since[&blocker.timeout()].elapsed()
+                    >= blocker.timeout().unwrap_or_default()
         };
         let expired: Vec<_> = self.found.iter().filter(has_expired).cloned().collect();
         ensure_no_blockers(&expired)
@@ -105,10 +120,12 @@ impl TransientBlockers {
         Ok(true)
     }
 
-    /// Whether the task has connections that no process owns. After a timeout, the freeze is attempted anyway.
+    /// Whether the task has connections that no process owns. After a timeout, the freeze is
+    /// attempted anyway.
     fn has_busy_sockets(&self, waited: Duration) -> Result<bool> {
         let init = self.candidate.spec.init;
-        let deferring = DeferAcceptPorts { init, ports: self.candidate.report.defer_accept_ports.clone() };
+        let deferring =
+            DeferAcceptPorts { init, ports: self.candidate.report.defer_accept_ports.clone() };
         let sockets = pending_sockets(init)?;
         let is_delivering = self.waits_for_closed_sockets && sockets.unsent > 0;
         Ok((waited < TRANSIENT_BLOCKER_TIMEOUT && sockets.unix_waiting + sockets.unix_unread > 0)

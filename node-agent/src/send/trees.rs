@@ -1,9 +1,8 @@
 //! Sends a migrating task's files to the target node, one pre-copy round at a time.
 
-use super::outgoing::OutgoingTransfer;
-use super::volumes::{FreezingVolumes, VolumeSender};
-use crate::instance::{archive_of, log_trees};
-use crate::transfer::{Archive, Outbox};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::converge::FileMeasurement;
 use dray_linux::background::drop_in_background;
@@ -12,19 +11,23 @@ use dray_migration::Freezer;
 use dray_migration::files::{FileReadStats, TreeSender, TreeState, distinct_mappers};
 use dray_runtime::Container;
 use dray_volume::VolumeFreezeGuard;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// How long a task's volumes stay frozen (`FIFREEZE`) while waiting for CRIU to finish its dump. They are
-/// thawed after that, because CRIU may be blocked on one of them.
+use super::outgoing::OutgoingTransfer;
+use super::volumes::{FreezingVolumes, VolumeSender};
+use crate::instance::{archive_of, log_trees};
+use crate::transfer::{Archive, Outbox};
+
+/// How long a task's volumes stay frozen (`FIFREEZE`) while waiting for CRIU to finish its dump.
+/// They are thawed after that, because CRIU may be blocked on one of them.
 const DUMP_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What a link of 1 Gbit/s sends while the target counts through one inode number of a tmpfs. Counting
-/// it as data gets that work done before the freeze.
+/// What a link of 1 Gbit/s sends while the target counts through one inode number of a tmpfs.
+/// Counting it as data gets that work done before the freeze.
 const TMPFS_INODE_COST_BYTES: u64 = 512;
 
-/// Sends all files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts and logs.
+/// Sends all files that migrate with a task: writable root filesystem layers, volumes, tmpfs mounts
+/// and logs.
 #[derive(Debug)]
 pub(super) struct FileSender {
     containers: Vec<Container>,
@@ -66,19 +69,21 @@ impl FileSender {
         })
     }
 
-    /// Estimates how much file data the next pre-copy round would read and send, from names, sizes and
-    /// timestamps only. Also returns how much was read since the last scan.
+    /// Estimates how much file data the next pre-copy round would read and send, from names, sizes
+    /// and timestamps only. Also returns how much was read since the last scan.
     pub(super) fn scan(&mut self) -> Result<FileMeasurement> {
         let started = Instant::now();
         let mut files = FileMeasurement::default();
         let mut read = FileReadStats::default();
         for (archive, tree) in &mut self.trees {
-            let pending = tree.pending().with_context(|| format!("failed to scan archive `{archive}`"))?;
+            let pending =
+                tree.pending().with_context(|| format!("failed to scan archive `{archive}`"))?;
             // Saturate, because a sparse file can have any apparent size.
             files.read_bytes = files.read_bytes.saturating_add(pending.read_bytes);
             files.send_bytes = files.send_bytes.saturating_add(pending.send_bytes);
-            files.send_bytes =
-                files.send_bytes.saturating_add(pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES));
+            files.send_bytes = files
+                .send_bytes
+                .saturating_add(pending.new_inodes.saturating_mul(TMPFS_INODE_COST_BYTES));
             read.bytes = read.bytes.saturating_add(tree.read_stats().bytes);
             read.took += tree.read_stats().took;
         }
@@ -89,8 +94,8 @@ impl FileSender {
         Ok(FileMeasurement { scan_time: started.elapsed(), ..files })
     }
 
-    /// Sends changed files and volume blocks while `should_continue` returns true. Directory trees not
-    /// started by then are left for the next pre-copy round.
+    /// Sends changed files and volume blocks while `should_continue` returns true. Directory trees
+    /// not started by then are left for the next pre-copy round.
     pub(super) fn send_while(&mut self, should_continue: &dyn Fn() -> bool) -> Result<()> {
         self.send_trees_while(should_continue)?;
         self.volumes.send_while(&self.outbox, should_continue)
@@ -132,8 +137,8 @@ impl FileSender {
         Ok(self.freezers.iter().map(Freezer::pids).collect::<Result<Vec<_>, _>>()?.concat())
     }
 
-    /// Returns the total bytes (memory, files and all other data) handed so far to the connections to the
-    /// migration's target.
+    /// Returns the total bytes (memory, files and all other data) handed so far to the connections
+    /// to the migration's target.
     pub(super) fn sent_bytes(&self) -> u64 {
         self.outbox.sent().total()
     }
@@ -142,8 +147,8 @@ impl FileSender {
         self.volumes.begin_freezing()
     }
 
-    /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem is slow,
-    /// so this runs during the CRIU dump. `dumped` gets a message when the dump ends.
+    /// Sends the remaining files of the frozen task, and freezes its volumes. Freezing a filesystem
+    /// is slow, so this runs during the CRIU dump. `dumped` gets a message when the dump ends.
     pub(super) fn finish(
         mut self,
         freezing: Option<FreezingVolumes>,
@@ -172,28 +177,30 @@ impl FileSender {
             return Ok(SentFiles { trees: self, volumes, began_us, took: started.elapsed() });
         }
 
-        // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes are
-        // frozen after the dump.
+        // CRIU can't read an inotify watch while its filesystem is being frozen, so watched volumes
+        // are frozen after the dump.
         let is_watched = self.volumes.are_watched_by(&self.pids()?);
         let volumes = if is_watched { None } else { Some(self.finish_volumes()?) };
         let took = started.elapsed();
-        // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to deleted
-        // files.
+        // A slow dump may mean that CRIU is blocked on a frozen volume, where it creates links to
+        // deleted files.
         let waits = dumped.recv_timeout(DUMP_WAIT_TIMEOUT) == Err(RecvTimeoutError::Timeout);
         let volumes = volumes.filter(|_| !waits);
         Ok(SentFiles { trees: self, volumes, began_us, took })
     }
 
-    /// Sends the frozen task's remaining file changes: those made before the freeze, and those that CRIU has
-    /// made since.
+    /// Sends the frozen task's remaining file changes: those made before the freeze, and those that
+    /// CRIU has made since.
     pub(super) fn send_frozen(&mut self) -> Result<()> {
         let has_writers = self.trees.iter().any(|(archive, _)| !archive.is_log());
         let tasks = if has_writers { distinct_mappers(self.pids()?) } else { Vec::new() };
-        self.trees.iter_mut().try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
+        self.trees
+            .iter_mut()
+            .try_for_each(|(archive, tree)| send(&self.outbox, archive, tree, &tasks))
     }
 
-    /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned guards are
-    /// dropped.
+    /// Freezes the volumes and sends their remaining blocks. They stay frozen until the returned
+    /// guards are dropped.
     pub(super) fn finish_volumes(&mut self) -> Result<Vec<VolumeFreezeGuard>> {
         self.volumes.finish(&self.outbox)
     }
@@ -204,12 +211,14 @@ impl FileSender {
         self.volumes
     }
 
-    /// Sends checksums of all files and volumes except logs. All other data must have been sent already.
+    /// Sends checksums of all files and volumes except logs. All other data must have been sent
+    /// already.
     pub(super) fn send_checksums(&mut self, frozen: &[VolumeFreezeGuard]) -> Result<()> {
         let mut list = self.volumes.checksums(&self.outbox, frozen)?;
         for (archive, tree) in self.trees.iter().filter(|(archive, _)| !archive.is_log()) {
             let sums = tree.checksums(&archive.label());
-            let sums = sums.with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
+            let sums = sums
+                .with_context(|| format!("failed to compute checksums of archive `{archive}`"))?;
             list.insert(archive.to_string(), sums);
         }
         let mut writer = self.outbox.archive(Archive::Checksums.to_string());
@@ -217,8 +226,8 @@ impl FileSender {
         writer.finish()
     }
 
-    /// Fault injection: omits the latest volume writes from the migration, in a way that the block write
-    /// tracker's own consistency check doesn't detect.
+    /// Fault injection: omits the latest volume writes from the migration, in a way that the block
+    /// write tracker's own consistency check doesn't detect.
     pub(super) fn lose_volume_writes(&mut self) -> Result<()> {
         self.volumes.lose_pending_writes()
     }
@@ -228,7 +237,8 @@ impl FileSender {
 #[derive(Debug)]
 pub(super) struct SentFiles {
     pub(super) trees: FileSender,
-    /// The frozen volumes, or `None` if they are not frozen yet or CRIU may have written to them since.
+    /// The frozen volumes, or `None` if they are not frozen yet or CRIU may have written to them
+    /// since.
     pub(super) volumes: Option<Vec<VolumeFreezeGuard>>,
     /// When sending the frozen task's remaining files started, in Unix µs.
     pub(super) began_us: u64,
@@ -236,7 +246,12 @@ pub(super) struct SentFiles {
 }
 
 /// Sends a file tree that is no longer being written to.
-pub(super) fn send(outbox: &Outbox, archive: &Archive, tree: &mut TreeSender, tasks: &[i32]) -> Result<()> {
+pub(super) fn send(
+    outbox: &Outbox,
+    archive: &Archive,
+    tree: &mut TreeSender,
+    tasks: &[i32],
+) -> Result<()> {
     let mut writer = outbox.archive(archive.to_string());
     tree.send(&mut writer, TreeState::Frozen, archive.writers(tasks))
         .with_context(|| format!("failed to send archive `{archive}`"))?;

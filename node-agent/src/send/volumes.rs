@@ -1,16 +1,16 @@
-//! Sends a migrating task's volumes, which are disk images, as the blocks written since the last scan.
+//! Sends a migrating task's volumes, which are disk images, as the blocks written since the last
+//! scan.
 //!
 //! ```text
 //! running: skip what the target has -> scan (flush, count) -> send dirty blocks -> scan ...
 //! frozen:  flush and send -> CRIU finishes its writes -> freeze the filesystem -> send the rest
 //! ```
 
-use super::outgoing::OutgoingTransfer;
-use super::stream::MigrationStream;
-use crate::instance::{notices_opens, volumes};
-use crate::machine::volume_links::{SenderGuard, unshared};
-use crate::rpc::chunk_reader;
-use crate::transfer::{Archive, Outbox, OutboxItem, PAGE_CACHE_BYTES_MAX, PageCache, TreeChecksums};
+use std::io::Write as _;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result, bail};
 use dray_migration::Checksums;
 use dray_migration::watches::watched_devices;
@@ -18,14 +18,19 @@ use dray_model::assignment::VolumeAction;
 use dray_proto::internal::MigrateVolume;
 use dray_proto::internal::migrate_request::Message;
 use dray_volume::{VolumeFreezeGuard, compared_bytes, freeze, list_cached};
-use std::io::Write as _;
-use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
 use tokio::task::{JoinHandle, spawn_blocking};
 
-/// How long to wait for a frozen volume's filesystem to stop discarding (trimming) blocks before checksumming
-/// its disk image fails, and the polling interval.
+use super::outgoing::OutgoingTransfer;
+use super::stream::MigrationStream;
+use crate::instance::{notices_opens, volumes};
+use crate::machine::volume_links::{SenderGuard, unshared};
+use crate::rpc::chunk_reader;
+use crate::transfer::{
+    Archive, Outbox, OutboxItem, PAGE_CACHE_BYTES_MAX, PageCache, TreeChecksums,
+};
+
+/// How long to wait for a frozen volume's filesystem to stop discarding (trimming) blocks before
+/// checksumming its disk image fails, and the polling interval.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -63,13 +68,16 @@ impl VolumeSender {
             }
 
             let source = match local.dir_name().and_then(|dir| assignment.volumes.get(&dir)) {
-                Some(VolumeAction::Send { replica_dir, .. }) if assignment.migrates_into(replica_dir) => {
+                Some(VolumeAction::Send { replica_dir, .. })
+                    if assignment.migrates_into(replica_dir) =>
+                {
                     local.replica_sender(machine, node, transfer.cancel)
                 }
                 _ => local.track(node).map(unshared),
             };
             all.push(Volume {
-                source: source.with_context(|| format!("failed to track writes to volume {name}"))?,
+                source: source
+                    .with_context(|| format!("failed to track writes to volume {name}"))?,
                 unsynced: transfer.request.migration.is_some().then(|| name.clone()),
                 archive: Archive::Blocks(name),
                 image: local.image(),
@@ -84,7 +92,9 @@ impl VolumeSender {
         for Volume { source, image, unsynced, .. } in &mut self.0 {
             let Some(name) = unsynced.take() else { continue };
             let link = source.link().map(|link| link.0);
-            stream.outbox.put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
+            stream
+                .outbox
+                .put(OutboxItem::Control(Message::Volume(MigrateVolume { name, link })))?;
 
             // An endless baseline must not count as progress.
             let mut left_bytes = image.metadata()?.len();
@@ -110,13 +120,19 @@ impl VolumeSender {
     pub(super) fn pending(&mut self) -> Result<u64> {
         self.0.iter_mut().try_fold(0_u64, |sum, volume| {
             let pending = volume.source.pending();
-            let pending = pending.with_context(|| format!("failed to scan archive `{}`", volume.archive))?;
+            let pending =
+                pending.with_context(|| format!("failed to scan archive `{}`", volume.archive))?;
             Ok(sum.saturating_add(pending))
         })
     }
 
-    /// Sends the volume blocks written since the last pre-copy round, while `should_continue` returns true.
-    pub(super) fn send_while(&mut self, outbox: &Outbox, should_continue: &dyn Fn() -> bool) -> Result<()> {
+    /// Sends the volume blocks written since the last pre-copy round, while `should_continue`
+    /// returns true.
+    pub(super) fn send_while(
+        &mut self,
+        outbox: &Outbox,
+        should_continue: &dyn Fn() -> bool,
+    ) -> Result<()> {
         for Volume { archive, source, .. } in self.0.iter_mut().take_while(|_| should_continue()) {
             let mut writer = outbox.archive(archive.to_string());
             source
@@ -127,7 +143,8 @@ impl VolumeSender {
         Ok(())
     }
 
-    /// Tells the target what is cached of the volumes, unless the processes would notice their files being opened.
+    /// Tells the target what is cached of the volumes, unless the processes would notice their
+    /// files being opened.
     pub(super) fn send_page_cache(
         &self,
         outbox: &Outbox,
@@ -145,7 +162,10 @@ impl VolumeSender {
             if let Archive::Blocks(name) = &volume.archive
                 && !notices_opens(pids, &volume.mount_point)
             {
-                cache.insert(name.clone(), list_cached(&volume.mount_point, &has_time).unwrap_or_default());
+                cache.insert(
+                    name.clone(),
+                    list_cached(&volume.mount_point, &has_time).unwrap_or_default(),
+                );
             }
         }
 
@@ -177,8 +197,8 @@ impl VolumeSender {
         Some(spawn_blocking(move || dirs.iter().map(|dir| Ok(freeze(dir)?)).collect()))
     }
 
-    /// Freezes the volumes, which must have no more writers, and sends their remaining blocks. They stay
-    /// frozen until the returned guards are dropped.
+    /// Freezes the volumes, which must have no more writers, and sends their remaining blocks. They
+    /// stay frozen until the returned guards are dropped.
     pub(super) fn finish(&mut self, outbox: &Outbox) -> Result<Vec<VolumeFreezeGuard>> {
         let finish = |volume: &mut Volume| {
             let frozen = freeze(&volume.mount_point)?;
@@ -211,12 +231,15 @@ impl Volume {
     fn send_rest(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<()> {
         let mut writer = outbox.archive(self.archive.to_string());
         let sent = self.source.send_final(&mut writer, frozen);
-        sent.with_context(|| format!("failed to send the remaining blocks of archive `{}`", self.archive))?;
+        sent.with_context(|| {
+            format!("failed to send the remaining blocks of archive `{}`", self.archive)
+        })?;
         writer.finish()
     }
 
-    /// Checksums the volume's disk image once it stops changing. ext4 discards freed blocks even while the
-    /// filesystem is frozen, so these discards are sent to the migration's target until they stop.
+    /// Checksums the volume's disk image once it stops changing. ext4 discards freed blocks even
+    /// while the filesystem is frozen, so these discards are sent to the migration's target until
+    /// they stop.
     fn checksums(&mut self, outbox: &Outbox, frozen: &VolumeFreezeGuard) -> Result<Checksums> {
         let label = self.archive.label();
         let started = Instant::now();

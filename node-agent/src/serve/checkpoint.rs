@@ -1,11 +1,10 @@
-//! Serves checkpoint files to other nodes, and exports and imports them for users. An exported or imported
-//! file is always one full checkpoint, never an incremental one.
+//! Serves checkpoint files to other nodes, and exports and imports them for users. An exported or
+//! imported file is always one full checkpoint, never an incremental one.
 
-use crate::files::PathContext as _;
-use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
-use crate::storage::checkpoint::{
-    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe, ensure_chain, refresh,
-};
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_model::NodeName;
 use dray_model::ids::CheckpointName;
@@ -13,16 +12,20 @@ use dray_proto::convert::to_json;
 use dray_proto::internal::{FetchCheckpointRequest, StoredCheckpoint};
 use dray_proto::v1::import_checkpoint_request::Message;
 use dray_proto::v1::{Chunk, ImportCheckpointRequest};
-use std::fs::File;
-use std::io::Write;
-use std::path::Path;
 use tonic::{Status, Streaming};
+
+use crate::files::PathContext as _;
+use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
+use crate::storage::checkpoint::{
+    CheckpointChain, CheckpointHeader, CheckpointWriter, Checkpoints, create, describe,
+    ensure_chain, refresh,
+};
 
 /// Maximum size of an imported checkpoint file, in bytes (1 TiB).
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
 
-/// Streams a checkpoint file unmodified to another node, if the scheduler has authorized that node to read
-/// it.
+/// Streams a checkpoint file unmodified to another node, if the scheduler has authorized that node
+/// to read it.
 pub(super) fn fetch(
     checkpoints: &Checkpoints,
     node: &NodeName,
@@ -42,8 +45,8 @@ pub(super) fn fetch(
     Ok(stream_from_thread(rpc::internal, move |to| copy(&path, to)))
 }
 
-/// Streams a checkpoint as a single self-contained file. An incremental checkpoint is first merged with those
-/// that it builds on.
+/// Streams a checkpoint as a single self-contained file. An incremental checkpoint is first merged
+/// with those that it builds on.
 pub(super) async fn export(
     checkpoints: &Checkpoints,
     request: &FetchCheckpointRequest,
@@ -81,12 +84,15 @@ pub(super) async fn import(
     checkpoints: &Checkpoints,
     mut requests: Streaming<ImportCheckpointRequest>,
 ) -> Result<StoredCheckpoint, Status> {
-    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
+    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message)
+    else {
         return Err(Status::invalid_argument("the first message must specify the checkpoint name"));
     };
     let name: CheckpointName = start.name.parse().map_err(rpc::invalid_argument)?;
     if checkpoints.digest(&name).is_some() {
-        return Err(Status::already_exists(format!("checkpoint {name} already exists on this node")));
+        return Err(Status::already_exists(format!(
+            "checkpoint {name} already exists on this node"
+        )));
     }
     let temp_file = checkpoints.store.temp_file()?;
     let mut file = create(&temp_file).map_err(rpc::internal)?;
@@ -106,7 +112,9 @@ pub(super) async fn import(
         let written = tokio::task::block_in_place(|| {
             checkpoints.machine.limits.reserve.check().and_then(|()| file.write_all(&chunk))
         });
-        written.map_err(|error| Status::internal(format!("failed to write the checkpoint file: {error}")))?;
+        written.map_err(|error| {
+            Status::internal(format!("failed to write the checkpoint file: {error}"))
+        })?;
     }
     let here = checkpoints.clone();
     let adopted = checkpoints.blocking(move |_| {
@@ -118,16 +126,24 @@ pub(super) async fn import(
     Ok(response)
 }
 
-/// Validates an imported checkpoint by reading it in full, then adds it to this node's checkpoint store.
-/// Rejects a file that can't be restored.
-fn adopt(checkpoints: &Checkpoints, path: &Path, name: &CheckpointName) -> Result<StoredCheckpoint> {
+/// Validates an imported checkpoint by reading it in full, then adds it to this node's checkpoint
+/// store. Rejects a file that can't be restored.
+fn adopt(
+    checkpoints: &Checkpoints,
+    path: &Path,
+    name: &CheckpointName,
+) -> Result<StoredCheckpoint> {
     let mut chain = CheckpointChain::open(&[path.to_owned()])?;
-    ensure!(chain.header().subject.base.is_none(), "the checkpoint is incremental and its base is missing");
+    ensure!(
+        chain.header().subject.base.is_none(),
+        "the checkpoint is incremental and its base is missing"
+    );
     chain.replay(&mut |_| Ok(()))?;
     let header = chain.header().clone();
     let trailer = *chain.trailer();
     let file = describe(path, trailer.at_ms)?;
-    // Protect the checkpoint before adding it to the store, or it would be garbage-collected as unassigned.
+    // Protect the checkpoint before adding it to the store, or it would be garbage-collected as
+    // unassigned.
     checkpoints.expected.insert(name.clone());
     checkpoints.store.commit_new(path, name, &file)?;
     Ok(StoredCheckpoint {

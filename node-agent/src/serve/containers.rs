@@ -1,12 +1,11 @@
-//! The `NodeContainerService`: attach, copy, top, stats, diff and commit. Only schedulers may call it.
+//! The `NodeContainerService`: attach, copy, top, stats, diff and commit. Only schedulers may call
+//! it.
 
 mod attach;
 mod changes;
 mod copy;
 mod usage;
 
-use super::{AgentService, RpcResult, require_scheduler};
-use crate::rpc::{self, ResponseStream};
 use dray_proto::convert::usage_sample;
 use dray_proto::internal::StoredImage;
 use dray_proto::internal::node_container_service_server::NodeContainerService;
@@ -19,13 +18,19 @@ use dray_proto::v1::{
 use futures::stream::{self, BoxStream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::{AgentService, RpcResult, require_scheduler};
+use crate::rpc::{self, ResponseStream};
+
 #[tonic::async_trait]
 impl NodeContainerService for AgentService {
     type AttachStream = ResponseStream<AttachResponse>;
     type CopyOutStream = ResponseStream<CopyOutResponse>;
     type DiffStream = BoxStream<'static, Result<DiffResponse, Status>>;
 
-    async fn attach(&self, request: Request<Streaming<AttachRequest>>) -> RpcResult<Self::AttachStream> {
+    async fn attach(
+        &self,
+        request: Request<Streaming<AttachRequest>>,
+    ) -> RpcResult<Self::AttachStream> {
         require_scheduler(&request)?;
         attach::attach(self, request.into_inner()).await.map(Response::new)
     }
@@ -35,7 +40,10 @@ impl NodeContainerService for AgentService {
         copy::copy_out(self, request.into_inner()).await.map(Response::new)
     }
 
-    async fn copy_in(&self, request: Request<Streaming<CopyInRequest>>) -> RpcResult<CopyInResponse> {
+    async fn copy_in(
+        &self,
+        request: Request<Streaming<CopyInRequest>>,
+    ) -> RpcResult<CopyInResponse> {
         require_scheduler(&request)?;
         copy::copy_in(self, request.into_inner()).await.map(Response::new)
     }
@@ -60,8 +68,9 @@ impl NodeContainerService for AgentService {
             Some(Subject::Node(_)) | None => None,
         };
         let samples = self.samples.of(task.as_ref()).into_iter();
-        let items =
-            samples.map(|(at_ms, usage)| usage_sample(at_ms, &self.machine.config.name, usage)).collect();
+        let items = samples
+            .map(|(at_ms, usage)| usage_sample(at_ms, &self.machine.config.name, usage))
+            .collect();
         Ok(Response::new(GetUsageHistoryResponse { items }))
     }
 

@@ -7,11 +7,9 @@
 //! stop-and-copy    nothing                    fixed overhead, memory, files
 //! ```
 //!
-//! The size of the final pre-copy round is unknown in advance, so a pre-copy migration's freeze can take
-//! longer than estimated.
+//! The size of the final pre-copy round is unknown in advance, so a pre-copy migration's freeze can
+//! take longer than estimated.
 
-use crate::send::PastCosts;
-use crate::transfer::clock::micros;
 use dray_agent_core::converge::ASSUMED_BANDWIDTH;
 use dray_agent_core::rate::time;
 use dray_migration::preflight::PreflightReport;
@@ -20,12 +18,15 @@ use dray_model::spec::MigrationEngine;
 use dray_proto::time::from_us;
 use dray_proto::v1::{self, MigrationEstimate};
 
-/// Assumed rate at which a task's shared memory is processed while the task is frozen, in bytes per second.
-/// The migration's source compares it to find changes.
+use crate::send::PastCosts;
+use crate::transfer::clock::micros;
+
+/// Assumed rate at which a task's shared memory is processed while the task is frozen, in bytes per
+/// second. The migration's source compares it to find changes.
 const SHARED_MEMORY_BYTES_PER_S: u64 = 5_000_000_000;
 
-/// The inputs for estimating a migration's duration and freeze time: migration parameters, measurements from
-/// earlier migrations, and the node's bandwidth limit.
+/// The inputs for estimating a migration's duration and freeze time: migration parameters,
+/// measurements from earlier migrations, and the node's bandwidth limit.
 pub(super) struct EstimateInputs {
     pub(super) params: MigrationParams,
     pub(super) engine: MigrationEngine,
@@ -34,8 +35,8 @@ pub(super) struct EstimateInputs {
     pub(super) node_limit: Option<u64>,
 }
 
-/// Estimates the cost of a migration, using the bandwidth measured in earlier migrations to the target or
-/// else a default. Bandwidth limits don't apply during the freeze.
+/// Estimates the cost of a migration, using the bandwidth measured in earlier migrations to the
+/// target or else a default. Bandwidth limits don't apply during the freeze.
 pub(super) fn estimate(
     report: &PreflightReport,
     files_bytes: u64,
@@ -47,7 +48,8 @@ pub(super) fn estimate(
     let bandwidth = limits.fold(free, u64::min).max(1);
     let memory = report.resident_bytes;
     let shared = report.shared_bytes.min(memory);
-    // The bytes sent before the freeze, sent during the freeze, and checked for changes during the freeze.
+    // The bytes sent before the freeze, sent during the freeze, and checked for changes during the
+    // freeze.
     let (running, frozen, compared) = match (params.mode.has_precopy(), params.dirty_tracking) {
         (true, DirtyTracking::SoftDirty | DirtyTracking::WriteProtect) => {
             (memory.saturating_add(files_bytes), 0, shared)
@@ -74,15 +76,17 @@ pub(super) fn estimate(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::time::Duration;
+
     use dray_model::spec::{MigrationMode, OnTimeout};
     use dray_proto::time::WireTime;
-    use std::time::Duration;
+
+    use super::*;
 
     const MB: u64 = 1_000_000;
 
-    /// Checks the estimate for a task with 90 MB of private memory, 10 MB of shared memory and 20 MB of
-    /// files, on a 100 MB/s link.
+    /// Checks the estimate for a task with 90 MB of private memory, 10 MB of shared memory and 20
+    /// MB of files, on a 100 MB/s link.
     #[track_caller]
     fn check(mode: MigrationMode, dirty_tracking: DirtyTracking, precopy_ms: u64, freeze_ms: u64) {
         let report = PreflightReport {
@@ -108,7 +112,8 @@ mod tests {
             verify: dray_model::spec::Verification::State,
         };
         let known = PastCosts { bandwidth: Some(100 * MB), fixed: Duration::from_millis(40) };
-        let way = EstimateInputs { params, engine: params.engine, known, node_limit: Some(25 * MB) };
+        let way =
+            EstimateInputs { params, engine: params.engine, known, node_limit: Some(25 * MB) };
         let found = estimate(&report, 20 * MB, &way);
         let found = (found.precopy.ms(), found.freeze.ms(), found.bandwidth_bytes_per_second);
         assert_eq!(found, (precopy_ms, freeze_ms, 25 * MB), "{mode:?} {dirty_tracking:?}");

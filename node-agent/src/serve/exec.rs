@@ -1,14 +1,12 @@
 //! Runs a command in a task's container, and streams its input and output.
 //!
-//! A running command doesn't occupy a thread. If the client disconnects, or the task migrates, the command is
-//! killed. When the command exits, the client gets all of its output. Background processes that it leaves behind are not
-//! waited for, and their output is closed.
+//! A running command doesn't occupy a thread. If the client disconnects, or the task migrates, the
+//! command is killed. When the command exits, the client gets all of its output. Background
+//! processes that it leaves behind are not waited for, and their output is closed.
 
-use super::AgentService;
-use super::pipes::{async_fd, write_all};
-use super::selected::SelectedContainer;
-use super::threads::spawn_limited;
-use crate::rpc::{self, ResponseSender, ResponseStream};
+use std::os::fd::{AsFd, OwnedFd};
+use std::time::Duration;
+
 use anyhow::anyhow;
 use dray_proto::v1::exec_request::Message;
 use dray_proto::v1::exec_response::Message as ResponseMessage;
@@ -17,17 +15,21 @@ use dray_runtime::{Exec, ExecError, ExecRequest as RuntimeExecRequest, ExecStdio
 use futures::FutureExt as _;
 use futures::future::join_all;
 use rustix::termios::{Winsize, tcsetwinsize};
-use std::os::fd::{AsFd, OwnedFd};
-use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
+use super::AgentService;
+use super::pipes::{async_fd, write_all};
+use super::selected::SelectedContainer;
+use super::threads::spawn_limited;
+use crate::rpc::{self, ResponseSender, ResponseStream};
+
 /// Maximum payload size of one exec output message.
 const CHUNK_BYTES: usize = 32 << 10;
-/// How long an exec session still reads output after its command exits, for example from a `tee` that the
-/// command started.
+/// How long an exec session still reads output after its command exits, for example from a `tee`
+/// that the command started.
 const OUTPUT_GRACE: Duration = Duration::from_millis(250);
 /// Upper bound on the unread bytes that a terminal can buffer.
 const TERMINAL_BYTES_MAX: usize = 1 << 20;
@@ -67,13 +69,17 @@ pub(super) async fn exec(
     Ok(receiver.into())
 }
 
-/// Tells a user at a terminal that the command will be ended. Other output may be data, and stays as it is.
+/// Tells a user at a terminal that the command will be ended. Other output may be data, and stays
+/// as it is.
 fn warn_of_migration(responses: &ResponseSender<ExecResponse>, is_terminal: bool, left: Duration) {
-    let text =
-        format!("\r\n[dray: the task is migrating; this session ends in {:.0} s]\r\n", left.as_secs_f32());
+    let text = format!(
+        "\r\n[dray: the task is migrating; this session ends in {:.0} s]\r\n",
+        left.as_secs_f32()
+    );
     if is_terminal {
         // If the client is too slow for the warning, it still gets the final error.
-        let _ = responses.try_send(Ok(ExecResponse { message: Some(ResponseMessage::Stdout(text.into())) }));
+        let _ = responses
+            .try_send(Ok(ExecResponse { message: Some(ResponseMessage::Stdout(text.into())) }));
     }
 }
 
@@ -129,8 +135,8 @@ fn nonblocking(fd: OwnedFd) -> std::io::Result<AsyncFd<OwnedFd>> {
     async_fd(fd)
 }
 
-/// Forwards an exec command's output and then its exit code to the client. `control` becomes readable when
-/// the command exits.
+/// Forwards an exec command's output and then its exit code to the client. `control` becomes
+/// readable when the command exits.
 async fn forward_until_exit(
     mut exec: Exec,
     (control, outputs): (&AsyncFd<OwnedFd>, &[Output]),
@@ -169,7 +175,8 @@ async fn pump(
     control: &AsyncFd<OwnedFd>,
     responses: &ResponseSender<ExecResponse>,
 ) -> Option<()> {
-    let send = |bytes: Vec<u8>| responses.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
+    let send =
+        |bytes: Vec<u8>| responses.send(Ok(ExecResponse { message: Some(wrap(bytes.into())) }));
     let mut over = std::pin::pin!(async {
         let _ended = control.readable().await;
         tokio::time::sleep(OUTPUT_GRACE).await;
@@ -181,8 +188,8 @@ async fn pump(
             () = &mut over => break,
         }
     }
-    // With a slow client, the pipe may still hold the command's output. Anything beyond the pipe's capacity
-    // is from other processes.
+    // With a slow client, the pipe may still hold the command's output. Anything beyond the pipe's
+    // capacity is from other processes.
     let mut left = rustix::pipe::fcntl_getpipe_size(fd).unwrap_or(TERMINAL_BYTES_MAX);
     while left > 0 {
         let bytes = read(fd.get_ref()).ok()?;
@@ -192,8 +199,8 @@ async fn pump(
     Some(())
 }
 
-/// Reads an exec command's available output. End of file on a pipe is returned as an error, as it is on a
-/// terminal.
+/// Reads an exec command's available output. End of file on a pipe is returned as an error, as it
+/// is on a terminal.
 fn read(fd: &OwnedFd) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(CHUNK_BYTES);
     match rustix::io::read(fd, rustix::buffer::spare_capacity(&mut bytes))? {

@@ -1,22 +1,24 @@
 //! Port forwarding from users to tasks on this node.
 
-use super::AgentService;
-use crate::instance::live;
-use crate::rpc::{self, ResponseSender, ResponseStream};
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
 use anyhow::Context as _;
 use dray_model::ids::TaskId;
 use dray_network::NetNs;
 use dray_proto::v1::forward_request::Message;
 use dray_proto::v1::{ForwardRequest, ForwardResponse};
-use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
+
+use super::AgentService;
+use crate::instance::live;
+use crate::rpc::{self, ResponseSender, ResponseStream};
 
 /// Timeout for connecting to a task's port.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,7 +30,8 @@ pub(super) async fn forward(
     agent: &AgentService,
     mut requests: Streaming<ForwardRequest>,
 ) -> Result<ResponseStream<ForwardResponse>, Status> {
-    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message) else {
+    let Some(Message::Start(start)) = requests.message().await?.and_then(|request| request.message)
+    else {
         return Err(Status::invalid_argument("the first message must specify the task and port"));
     };
     let task: TaskId = start.to.parse().map_err(rpc::invalid_argument)?;
@@ -45,12 +48,12 @@ pub(super) async fn forward(
     Ok(receiver.into())
 }
 
-/// Connects to the task's IP like any other task would, so that the connection survives a migration. If that
-/// is refused, connects to localhost inside the container's network namespace.
+/// Connects to the task's IP like any other task would, so that the connection survives a
+/// migration. If that is refused, connects to localhost inside the container's network namespace.
 async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<TcpStream> {
     let assigned = agent.node.assignment().tasks.get(task).cloned();
-    let assigned =
-        assigned.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "task not found on this node"))?;
+    let assigned = assigned
+        .ok_or_else(|| io::Error::new(ErrorKind::NotFound, "task not found on this node"))?;
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((assigned.ip, port))).await;
     match connected.map_err(|_| io::Error::from(ErrorKind::TimedOut))? {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
@@ -60,8 +63,8 @@ async fn connect(agent: &AgentService, task: &TaskId, port: u16) -> io::Result<T
                 let init = container.init()?.context("container has no running process")?;
                 let to = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let namespace = NetNs::from(init.open_netns()?);
-                let stream =
-                    namespace.run(move || std::net::TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))??;
+                let stream = namespace
+                    .run(move || std::net::TcpStream::connect_timeout(&to, CONNECT_TIMEOUT))??;
                 stream.set_nonblocking(true)?;
                 Ok(stream)
             });

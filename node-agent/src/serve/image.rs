@@ -1,21 +1,23 @@
 //! Imports container images uploaded by users.
 
-use crate::machine::{Machine, blocking};
-use crate::rpc;
-use crate::storage::images::{self, Images};
+use std::collections::BTreeSet;
+use std::io::{Error, Read, Seek};
+
 use anyhow::{Context as _, Result, ensure};
 use dray_image::{ImageConfig, ImageReference, ImportError, ImportOptions, ImportedImage};
 use dray_proto::internal::{StoredImage, StoredImages};
 use dray_proto::v1::ImportImageRequest;
 use dray_proto::v1::import_image_request::Message;
-use std::collections::BTreeSet;
-use std::io::{Error, Read, Seek};
 use tokio_stream::StreamExt;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
 
-/// Imports a container image archive uploaded by a user. The image is unpacked immediately, so that any
-/// problem is reported to the user.
+use crate::machine::{Machine, blocking};
+use crate::rpc;
+use crate::storage::images::{self, Images};
+
+/// Imports a container image archive uploaded by a user. The image is unpacked immediately, so that
+/// any problem is reported to the user.
 pub(super) async fn import(
     images: &Images,
     mut requests: Streaming<ImportImageRequest>,
@@ -44,7 +46,8 @@ pub(super) async fn import(
 }
 
 pub(super) fn parse_reference(text: &str) -> Result<ImageReference, Status> {
-    text.parse().map_err(|error| Status::invalid_argument(format!("invalid image name {text:?}: {error}")))
+    text.parse()
+        .map_err(|error| Status::invalid_argument(format!("invalid image name {text:?}: {error}")))
 }
 
 /// Describes an image that was just added to this node's image store.
@@ -71,21 +74,27 @@ fn import_archive(
     let max_bytes = machine.limits.image.max_bytes;
     let mut reader = machine.limits.reserve.guard(reader).take(max_bytes.saturating_add(1));
     let bytes = std::io::copy(&mut reader, &mut archive)?;
-    ensure!(bytes <= max_bytes, "archive size exceeds the limit of {max_bytes} bytes (`limits.image`)");
+    ensure!(
+        bytes <= max_bytes,
+        "archive size exceeds the limit of {max_bytes} bytes (`limits.image`)"
+    );
     archive.rewind()?;
-    let options = ImportOptions { reference: reference.clone(), max_bytes, ..ImportOptions::default() };
+    let options =
+        ImportOptions { reference: reference.clone(), max_bytes, ..ImportOptions::default() };
     let before: BTreeSet<ImageReference> =
         store.list()?.iter().map(|(name, digest)| name.pinned(digest)).collect();
     let imported = match store.import(&archive, &options) {
         Err(ImportError::NotAnImage) => {
             archive.rewind()?;
-            let name = reference
-                .context("the archive is a plain root filesystem: specify an image name with --name")?;
+            let name = reference.context(
+                "the archive is a plain root filesystem: specify an image name with --name",
+            )?;
             vec![store.import_rootfs(&archive, name, &ImageConfig::default(), &options)?]
         }
         imported => imported?,
     };
-    let pinned = |ImportedImage { reference, image }: &ImportedImage| reference.pinned(&image.manifest);
+    let pinned =
+        |ImportedImage { reference, image }: &ImportedImage| reference.pinned(&image.manifest);
     if let Err(error) = imported.iter().try_for_each(|image| check(machine, image)) {
         for image in imported.iter().filter(|image| !before.contains(&pinned(image))) {
             store.remove(&image.reference, &image.image.manifest)?;

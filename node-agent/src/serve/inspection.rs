@@ -1,14 +1,16 @@
-//! Inspects a task for a migration preflight: its blockers, its engine, and what it needs on the target.
+//! Inspects a task for a migration preflight: its blockers, its engine, and what it needs on the
+//! target.
 
-use crate::instance::TaskDemand;
-use crate::machine::Machine;
-use crate::send::{DumpCandidate, EngineChoice, is_plain_precopy};
 use anyhow::Result;
 use dray_migration::preflight::{Blocker, PreflightReport};
 use dray_model::assignment::Assignment;
 use dray_model::ids::InstanceId;
 use dray_model::migration::MigrationParams;
 use dray_model::spec::MigrationEngine;
+
+use crate::instance::TaskDemand;
+use crate::machine::Machine;
+use crate::send::{DumpCandidate, EngineChoice, is_plain_precopy};
 
 /// The result of inspecting a task for migration.
 pub(super) struct Inspection {

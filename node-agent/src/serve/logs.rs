@@ -1,15 +1,12 @@
-//! Streams container logs. A client that is waiting for new lines, or has stopped reading, doesn't occupy a
-//! thread.
+//! Streams container logs. A client that is waiting for new lines, or has stopped reading, doesn't
+//! occupy a thread.
 
 mod files;
 mod selection;
 
-use super::AgentService;
-use super::threads::spawn_limited;
-use crate::instance::{InstanceContainer, exit_cause, log_dir, previous_log_dir};
-use crate::lifecycle::model_exit;
-use crate::probe::task_health;
-use crate::rpc::{self, ResponseSender, ResponseStream};
+use std::path::PathBuf;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::backoff::should_restart;
 use dray_linux::clock::unix_ms;
@@ -19,13 +16,18 @@ use dray_proto::time::WireTime;
 use dray_proto::v1::{LogCursor, LogsRequest, LogsResponse};
 use files::{LogEntry, LogReader, end_position};
 use selection::LogFilter;
-use std::path::PathBuf;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Maximum number of container log entries per gRPC message. An entry has up to 16 KiB, and a message may
-/// have 4 MiB.
+use super::AgentService;
+use super::threads::spawn_limited;
+use crate::instance::{InstanceContainer, exit_cause, log_dir, previous_log_dir};
+use crate::lifecycle::model_exit;
+use crate::probe::task_health;
+use crate::rpc::{self, ResponseSender, ResponseStream};
+
+/// Maximum number of container log entries per gRPC message. An entry has up to 16 KiB, and a
+/// message may have 4 MiB.
 const MAX_BATCH_ENTRIES: usize = 128;
 /// Polling interval when following a log.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,13 +43,18 @@ pub(super) async fn logs(
     let present = log_dir(&agent.machine, &member);
     let previous = previous_log_dir(&agent.machine, &member);
     if request.previous && !previous.is_dir() {
-        return Err(Status::not_found(format!("task {task} has no previous container on this node")));
+        return Err(Status::not_found(format!(
+            "task {task} has no previous container on this node"
+        )));
     }
     // Between two runs, the most recent log is the previous run's.
-    let dir = if request.previous || !(request.follow || present.is_dir()) { previous } else { present };
+    let dir =
+        if request.previous || !(request.follow || present.is_dir()) { previous } else { present };
     let (responses, stream) = mpsc::channel(2);
     tokio::spawn(async move {
-        if let Err(error) = send(dir, &request, &responses, move || may_write(&agent, &member)).await {
+        if let Err(error) =
+            send(dir, &request, &responses, move || may_write(&agent, &member)).await
+        {
             // Ignore a send failure: the client has disconnected.
             let _ = responses.send(Err(rpc::internal(error))).await;
         }
@@ -55,34 +62,41 @@ pub(super) async fn logs(
     Ok(stream.into())
 }
 
-/// Finds a task's instance on this node that has the highest fencing epoch, including one that has no
-/// container because it is between restarts.
+/// Finds a task's instance on this node that has the highest fencing epoch, including one that has
+/// no container because it is between restarts.
 fn instance(agent: &AgentService, task: &TaskId) -> Result<InstanceId, Status> {
     let names = agent.machine.runtime.list();
-    let names = names.map_err(|error| Status::internal(format!("failed to list containers: {error}")))?;
+    let names =
+        names.map_err(|error| Status::internal(format!("failed to list containers: {error}")))?;
     let ids = names.iter().filter_map(|name| name.as_str().parse::<InstanceId>().ok());
     let assigned = agent.node.assignment().tasks.get(task).map(TaskAssignment::instance);
-    let restarting =
-        assigned.filter(|id| previous_log_dir(&agent.machine, &InstanceContainer::main(id)).is_dir());
+    let restarting = assigned
+        .filter(|id| previous_log_dir(&agent.machine, &InstanceContainer::main(id)).is_dir());
     let newest = ids.filter(|id| id.task == *task).max_by_key(|id| id.epoch).or(restarting);
-    newest.ok_or_else(|| Status::not_found(format!("task {task} has no container on this node yet")))
+    newest
+        .ok_or_else(|| Status::not_found(format!("task {task} has no container on this node yet")))
 }
 
-/// Whether a container may still write to its log on this node. False once it has migrated away, or has
-/// exited and won't restart.
+/// Whether a container may still write to its log on this node. False once it has migrated away, or
+/// has exited and won't restart.
 fn may_write(agent: &AgentService, member: &InstanceContainer) -> bool {
     let id = &member.instance;
     let restart = agent.node.assignment().task(id).map(|task| task.template.restart.clone());
     let state = agent.machine.last_state(member).ok().flatten();
-    let runs = state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
+    let runs =
+        state.as_ref().is_some_and(|state| state.started_at_ms.is_some() && state.exit.is_none());
     let finished = member.finished(&agent.machine);
     let restarts = finished.as_ref().is_some_and(|finished| finished.restart.is_some());
-    let own =
-        state.and_then(|state| state.exit).map(|exit| model_exit(&exit)).or(finished.map(|one| one.exit));
+    let own = state
+        .and_then(|state| state.exit)
+        .map(|exit| model_exit(&exit))
+        .or(finished.map(|one| one.exit));
     // If an init container failed, the other containers never start.
     let exit = exit_cause(&agent.machine, id).filter(|_| !runs).map(|cause| cause.exit).or(own);
     let ill = task_health(&agent.machine, id).is_unhealthy();
-    restart.is_some_and(|restart| restarts || exit.is_none_or(|exit| should_restart(&restart, &exit, ill)))
+    restart.is_some_and(|restart| {
+        restarts || exit.is_none_or(|exit| should_restart(&restart, &exit, ill))
+    })
 }
 
 /// Sends the requested log lines. When following, continues for as long as `may_grow` returns true.
@@ -93,16 +107,21 @@ async fn send(
     may_grow: impl Fn() -> bool + Clone + Send + 'static,
 ) -> Result<()> {
     let since_ms = request.since.map_or(0, |age| unix_ms().saturating_sub(Some(age).ms()));
-    let mut out =
-        LogSender { responses, selection: LogFilter::new(since_ms, request.tail_lines), read: None };
+    let mut out = LogSender {
+        responses,
+        selection: LogFilter::new(since_ms, request.tail_lines),
+        read: None,
+    };
     let after = request.after;
     let (end, log) =
-        spawn_limited(move || anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?))).await??;
+        spawn_limited(move || anyhow::Ok((end_position(&dir)?, LogReader::open(&dir, after)?)))
+            .await??;
     // A task may write faster than its log is read, so the end must be fixed beforehand.
     let mut log = out.catch_up(log, end).await?;
     let tail = out.selection.take_tail();
     out.send(&tail).await?;
-    // Send this even if there were no lines, so that a following client knows that all further lines are new.
+    // Send this even if there were no lines, so that a following client knows that all further
+    // lines are new.
     out.respond(LogsResponse { lines: Vec::new(), read: out.read }).await?;
     while request.follow && !responses.is_closed() {
         // Check before reading: if the log can't grow any more, this read gets all of it.
@@ -125,14 +144,16 @@ struct LogSender<'a> {
 }
 
 impl LogSender<'_> {
-    /// Reads the log until its end, or a batch beyond position `until`, and sends the selected entries.
+    /// Reads the log until its end, or a batch beyond position `until`, and sends the selected
+    /// entries.
     async fn catch_up(&mut self, mut log: LogReader, until: u64) -> Result<LogReader> {
         loop {
             let pieces;
             (pieces, log) =
-                spawn_limited(move || log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log))).await??;
-            let is_end =
-                pieces.len() < MAX_BATCH_ENTRIES || pieces.iter().any(|(at, _)| at.position >= until);
+                spawn_limited(move || log.read(MAX_BATCH_ENTRIES).map(|pieces| (pieces, log)))
+                    .await??;
+            let is_end = pieces.len() < MAX_BATCH_ENTRIES
+                || pieces.iter().any(|(at, _)| at.position >= until);
             self.read = pieces.last().map(|(cursor, _)| *cursor).or(self.read);
             let selected: Vec<_> =
                 pieces.into_iter().filter_map(|piece| self.selection.pass(piece)).collect();
@@ -146,7 +167,8 @@ impl LogSender<'_> {
     async fn send(&self, pieces: &[LogEntry]) -> Result<()> {
         for batch in pieces.chunks(MAX_BATCH_ENTRIES) {
             let lines = batch.iter().map(|(_, line)| line.clone()).collect();
-            self.respond(LogsResponse { lines, read: batch.last().map(|(cursor, _)| *cursor) }).await?;
+            self.respond(LogsResponse { lines, read: batch.last().map(|(cursor, _)| *cursor) })
+                .await?;
         }
         Ok(())
     }
@@ -161,8 +183,8 @@ mod tests {
     use super::files::tests::write;
     use super::*;
 
-    /// Runs a request against an eight-line log. Returns the lines sent, and the seconds field of the last
-    /// line read.
+    /// Runs a request against an eight-line log. Returns the lines sent, and the seconds field of
+    /// the last line read.
     async fn sent(request: &LogsRequest) -> (String, Option<u64>) {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 0, 1..9);

@@ -1,7 +1,8 @@
-//! Runs the commands of a rolling maintenance: one at a time, each attempt at most once, and none again that has
-//! succeeded.
+//! Runs the commands of a rolling maintenance: one at a time, each attempt at most once, and none
+//! again that has succeeded.
 //!
-//! A command may restart the agent, so it runs in a process group of its own and leaves its outcome in files:
+//! A command may restart the agent, so it runs in a process group of its own and leaves its outcome
+//! in files:
 //!
 //! ```text
 //! lock                 locked while any command runs
@@ -9,24 +10,30 @@
 //! JOB-ATTEMPT.status   its exit code
 //! ```
 
-use crate::files::PathContext as _;
-use crate::machine::{Machine, private_dir};
-use anyhow::{Context as _, Result};
-use dray_proto::internal::run_command_request::Command;
-use dray_proto::internal::run_command_response::Outcome;
-use dray_proto::internal::{RunCommandRequest, RunCommandResponse};
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Stdio;
 
-/// Only this shell has the lock, as its standard input, so a daemon that the command starts doesn't hold it.
+use anyhow::{Context as _, Result};
+use dray_proto::internal::run_command_request::Command;
+use dray_proto::internal::run_command_response::Outcome;
+use dray_proto::internal::{RunCommandRequest, RunCommandResponse};
+
+use crate::files::PathContext as _;
+use crate::machine::{Machine, private_dir};
+
+/// Only this shell has the lock, as its standard input, so a daemon that the command starts doesn't
+/// hold it.
 const WRAPPER: &str =
     r#"sh -c "$0" </dev/null >>"$1.log" 2>&1; echo $? >"$1.new" && mv "$1.new" "$1.status""#;
 const LOG_TAIL_LINES: usize = 5;
 
 /// Starts the request's command unless that has been done, and returns its outcome once it has one.
-pub(super) fn run_command(machine: &Machine, request: &RunCommandRequest) -> Result<RunCommandResponse> {
+pub(super) fn run_command(
+    machine: &Machine,
+    request: &RunCommandRequest,
+) -> Result<RunCommandResponse> {
     let config = &machine.config.maintenance;
     let command = match request.command.as_ref().context("the request has no command")? {
         Command::RebootFrom(boot_id) if *boot_id != machine.about.boot_id => {
@@ -50,11 +57,13 @@ pub(super) fn run_command(machine: &Machine, request: &RunCommandRequest) -> Res
     } else {
         format!("{}-command", request.started_ms)
     };
-    let outcome = ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
+    let outcome =
+        ensure_started(&dir, (&job, request.attempt), command, machine.config.name.as_str())?;
     // A shutdown may end the command that has begun it.
-    let was_killed =
-        |outcome: &Outcome| matches!(outcome, Outcome::Failure(why) if why.starts_with(INTERRUPTED));
-    Ok(RunCommandResponse { outcome: outcome.filter(|outcome| !(is_reboot && was_killed(outcome))) })
+    let was_killed = |outcome: &Outcome| matches!(outcome, Outcome::Failure(why) if why.starts_with(INTERRUPTED));
+    Ok(RunCommandResponse {
+        outcome: outcome.filter(|outcome| !(is_reboot && was_killed(outcome))),
+    })
 }
 
 const INTERRUPTED: &str = "the command was interrupted";
@@ -98,8 +107,10 @@ fn ensure_started(
     };
     let output = String::from_utf8_lossy(&fs::read(&log).failed_to("read", &log)?).into_owned();
     let lines: Vec<&str> = output.lines().collect();
-    let tail: String =
-        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].iter().flat_map(|line| ["\n| ", line]).collect();
+    let tail: String = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..]
+        .iter()
+        .flat_map(|line| ["\n| ", line])
+        .collect();
     Ok(Some(Outcome::Failure(format!("{failure}; its output is in {}{tail}", log.display()))))
 }
 
@@ -119,8 +130,9 @@ mod tests {
     fn commands_run_one_at_a_time_until_one_succeeds() {
         let dir = tempfile::tempdir().unwrap();
         let runs = dir.path().join("runs");
-        let script =
-            |end: &str| format!("echo $DRAY_NODE >>{0}; sleep 0.2; echo end >>{0}; {end}", runs.display());
+        let script = |end: &str| {
+            format!("echo $DRAY_NODE >>{0}; sleep 0.2; echo end >>{0}; {end}", runs.display())
+        };
         for (attempt, command, start, end) in [
             (1, "echo full; exit 3", "the command exited with code 3", "\n| full"),
             (2, "kill -9 $PPID", INTERRUPTED, ".log"),

@@ -1,10 +1,8 @@
 //! The `NodeImageService`: serves container image blobs to other nodes, and runs image and registry
 //! operations for the schedulers.
 
-use super::{AgentService, RpcResult, require_node, require_scheduler};
-use crate::machine::Machine;
-use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
-use crate::storage::images::{self, ProgressTracker, registry};
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_image::{Digest, ImageReference};
 use dray_proto::internal::node_image_event::Event;
@@ -13,10 +11,14 @@ use dray_proto::status::Reason;
 use dray_proto::{internal as wire, v1};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::io::ReaderStream;
 use tonic::{Request, Response, Status};
+
+use super::{AgentService, RpcResult, require_node, require_scheduler};
+use crate::machine::Machine;
+use crate::rpc::{self, CHUNK_BYTES, ResponseStream, chunk_writer, stream_from_thread};
+use crate::storage::images::{self, ProgressTracker, registry};
 
 /// Interval between progress updates during a container image pull or push.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,7 +30,10 @@ impl NodeImageService for AgentService {
     type PushStream = ResponseStream<wire::NodeImageEvent>;
     type ExportStream = ResponseStream<v1::Chunk>;
 
-    async fn fetch_blob(&self, request: Request<wire::DigestRequest>) -> RpcResult<Self::FetchBlobStream> {
+    async fn fetch_blob(
+        &self,
+        request: Request<wire::DigestRequest>,
+    ) -> RpcResult<Self::FetchBlobStream> {
         require_node(&request)?;
         let digest: Digest = request.get_ref().digest.parse().map_err(refused)?;
         let file = tokio::fs::File::open(self.machine.images.blob_path(&digest)).await?;
@@ -39,39 +44,56 @@ impl NodeImageService for AgentService {
     async fn pull(&self, request: Request<wire::NodePullRequest>) -> RpcResult<Self::PullStream> {
         require_scheduler(&request)?;
         let images = self.images.clone();
-        let pull = |progress| async move { images::pull(&images, request.get_ref(), &progress).await };
+        let pull =
+            |progress| async move { images::pull(&images, request.get_ref(), &progress).await };
         Ok(stream_progress(pull))
     }
 
     async fn push(&self, request: Request<wire::NodePushRequest>) -> RpcResult<Self::PushStream> {
         require_scheduler(&request)?;
         let machine = self.machine.clone();
-        let push = |progress| async move { registry::push(&machine, request.get_ref(), &progress).await };
+        let push =
+            |progress| async move { registry::push(&machine, request.get_ref(), &progress).await };
         Ok(stream_progress(push))
     }
 
-    async fn search(&self, request: Request<wire::NodeSearchRequest>) -> RpcResult<v1::SearchImagesResponse> {
+    async fn search(
+        &self,
+        request: Request<wire::NodeSearchRequest>,
+    ) -> RpcResult<v1::SearchImagesResponse> {
         require_scheduler(&request)?;
         registry::search(request.get_ref()).await.map(Response::new).map_err(refused)
     }
 
-    async fn check(&self, request: Request<v1::RegistrySettings>) -> RpcResult<v1::LoginRegistryResponse> {
+    async fn check(
+        &self,
+        request: Request<v1::RegistrySettings>,
+    ) -> RpcResult<v1::LoginRegistryResponse> {
         require_scheduler(&request)?;
         registry::check(request.get_ref()).await.map(Response::new).map_err(refused)
     }
 
     async fn tag(&self, request: Request<wire::StoredImage>) -> RpcResult<wire::StoredImage> {
         require_scheduler(&request)?;
-        let image =
-            self.machine.blocking(|machine| tag(machine, request.into_inner())).await.map_err(refused)?;
-        self.images.pending_imports.insert(dray_model::image::pinned(&image.reference, &image.digest));
+        let image = self
+            .machine
+            .blocking(|machine| tag(machine, request.into_inner()))
+            .await
+            .map_err(refused)?;
+        self.images
+            .pending_imports
+            .insert(dray_model::image::pinned(&image.reference, &image.digest));
         images::refresh(&self.images).await;
         Ok(Response::new(image))
     }
 
-    async fn inspect(&self, request: Request<wire::StoredImage>) -> RpcResult<wire::ImageDocuments> {
+    async fn inspect(
+        &self,
+        request: Request<wire::StoredImage>,
+    ) -> RpcResult<wire::ImageDocuments> {
         require_scheduler(&request)?;
-        let documents = self.machine.blocking(move |machine| inspect(machine, request.get_ref())).await;
+        let documents =
+            self.machine.blocking(move |machine| inspect(machine, request.get_ref())).await;
         documents.map(Response::new).map_err(refused)
     }
 
@@ -82,11 +104,18 @@ impl NodeImageService for AgentService {
         Ok(Response::new(stream_from_thread(rpc::internal, move |to| {
             let image = store.image(&wanted.digest.parse()?)?;
             let reference = wanted.reference.parse()?;
-            Ok(store.save(&image, &reference, &mut chunk_writer(to, |data| Ok(v1::Chunk { data })))?)
+            Ok(store.save(
+                &image,
+                &reference,
+                &mut chunk_writer(to, |data| Ok(v1::Chunk { data })),
+            )?)
         })))
     }
 
-    async fn progress(&self, request: Request<wire::DigestRequest>) -> RpcResult<v1::ImageProgress> {
+    async fn progress(
+        &self,
+        request: Request<wire::DigestRequest>,
+    ) -> RpcResult<v1::ImageProgress> {
         require_scheduler(&request)?;
         Ok(Response::new(self.images.progress(&request.get_ref().digest.parse().map_err(refused)?)))
     }
@@ -94,7 +123,10 @@ impl NodeImageService for AgentService {
 
 fn tag(machine: &Machine, image: wire::StoredImage) -> Result<wire::StoredImage> {
     let reference: ImageReference = image.reference.parse()?;
-    ensure!(reference.digest().is_none(), "image name {reference} must not contain a digest; use NAME:TAG");
+    ensure!(
+        reference.digest().is_none(),
+        "image name {reference} must not contain a digest; use NAME:TAG"
+    );
     ensure!(
         machine.images.tag(&reference, &image.digest.parse()?)?,
         "the image was removed before it could be tagged"
@@ -110,8 +142,8 @@ fn inspect(machine: &Machine, known: &wire::StoredImage) -> Result<wire::ImageDo
     Ok(wire::ImageDocuments { manifest, configuration })
 }
 
-/// Runs a container image pull or push and streams its progress. The operation is cancelled if the client
-/// disconnects.
+/// Runs a container image pull or push and streams its progress. The operation is cancelled if the
+/// client disconnects.
 fn stream_progress<F>(
     work: impl FnOnce(ProgressTracker) -> F,
 ) -> Response<ResponseStream<wire::NodeImageEvent>>

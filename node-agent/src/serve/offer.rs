@@ -1,13 +1,10 @@
-//! Both sides of the compatibility check before a migration, in which the source asks the target whether it
-//! meets a task's requirements.
+//! Both sides of the compatibility check before a migration, in which the source asks the target
+//! whether it meets a task's requirements.
 
-use super::inspection::Inspection;
-use crate::machine::Machine;
-use crate::receive::{
-    UnmetRequirement, check_requirements, mounts_to_take, stored_volume_bytes, why_devices_change,
-};
-use crate::rpc;
-use crate::send::choose_version;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use dray_agent_core::versions::VersionRange;
 use dray_migration::preflight::Blocker;
@@ -17,27 +14,39 @@ use dray_proto::internal::{OfferRequest, OfferResponse, TransferVersions};
 use dray_proto::status::agent_error_message;
 use dray_proto::v1::PreflightFinding;
 use dray_proto::v1::Severity;
-use std::fmt::Display;
-use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// How long a migration's source waits for the target node to answer a compatibility check. It is shorter
-/// than the time for which the scheduler waits for the source.
+use super::inspection::Inspection;
+use crate::machine::Machine;
+use crate::receive::{
+    UnmetRequirement, check_requirements, mounts_to_take, stored_volume_bytes, why_devices_change,
+};
+use crate::rpc;
+use crate::send::choose_version;
+
+/// How long a migration's source waits for the target node to answer a compatibility check. It is
+/// shorter than the time for which the scheduler waits for the source.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Answers a compatibility check as a migration's target: reports the task's requirements that this node
-/// doesn't meet, and the supported transfer protocol versions.
+/// Answers a compatibility check as a migration's target: reports the task's requirements that this
+/// node doesn't meet, and the supported transfer protocol versions.
 pub(super) async fn handle_offer(
     machine: &Machine,
     assignment: Arc<Assignment>,
     request: OfferRequest,
 ) -> Result<OfferResponse, Status> {
-    machine.blocking(move |machine| offer(machine, &assignment, &request)).await.map_err(rpc::internal)
+    machine
+        .blocking(move |machine| offer(machine, &assignment, &request))
+        .await
+        .map_err(rpc::internal)
 }
 
-fn offer(machine: &Machine, assignment: &Assignment, request: &OfferRequest) -> Result<OfferResponse> {
+fn offer(
+    machine: &Machine,
+    assignment: &Assignment,
+    request: &OfferRequest,
+) -> Result<OfferResponse> {
     let (demand, unmet) = check_requirements(machine, &assignment.volumes, &request.needs)?;
     let VersionRange { oldest, newest } = crate::transfer::versions();
     let mut offer = OfferResponse {
@@ -59,7 +68,8 @@ fn offer(machine: &Machine, assignment: &Assignment, request: &OfferRequest) -> 
     match demand.identity.admit_migration(why_devices_change(machine, &demand.identity)?) {
         Ok(None) => {}
         Ok(Some(why)) => {
-            let message = format!("the task's files get other device or inode numbers, because {why}");
+            let message =
+                format!("the task's files get other device or inode numbers, because {why}");
             offer.findings.push(finding(Severity::Warning, "FileIdentity", message));
             offer.renumbers_files = true;
         }
@@ -68,8 +78,9 @@ fn offer(machine: &Machine, assignment: &Assignment, request: &OfferRequest) -> 
     Ok(offer)
 }
 
-/// Asks a migration's target node which of the task's requirements it doesn't meet. An unreachable or
-/// incompatible target is also reported as a preflight finding. Also returns how many bytes of the volumes it has.
+/// Asks a migration's target node which of the task's requirements it doesn't meet. An unreachable
+/// or incompatible target is also reported as a preflight finding. Also returns how many bytes of
+/// the volumes it has.
 pub(super) async fn query_target(
     machine: &Machine,
     target: &NodeName,
@@ -79,29 +90,33 @@ pub(super) async fn query_target(
     let asked = async {
         let mut client = rpc::peer_client(machine, target, address)?;
         let request = OfferRequest { needs: serde_json::to_vec(&inspection.demand)?.into() };
-        let answer = timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
-        Ok(answer.map_err(|status| anyhow::anyhow!("{}", agent_error_message(&status)))?.into_inner())
+        let answer =
+            timeout(OFFER_TIMEOUT, client.offer(request)).await.context("request timed out")?;
+        Ok(answer
+            .map_err(|status| anyhow::anyhow!("{}", agent_error_message(&status)))?
+            .into_inner())
     };
     let answer: Result<OfferResponse> = asked.await;
     let stored_bytes = answer.as_ref().map_or(0, |offer| offer.stored_volume_bytes);
     (findings(answer, |offer| choose_version(&machine.config.name, target, offer)), stored_bytes)
 }
 
-/// Converts a target node's answer to a compatibility check into preflight findings. `choose` negotiates the
-/// transfer protocol version; if it fails, that blocks the migration.
+/// Converts a target node's answer to a compatibility check into preflight findings. `choose`
+/// negotiates the transfer protocol version; if it fails, that blocks the migration.
 fn findings(
     answer: Result<OfferResponse>,
     choose: impl FnOnce(&OfferResponse) -> Result<u32>,
 ) -> Vec<PreflightFinding> {
     match answer {
         Ok(answer) => {
-            let refused = choose(&answer).err().map(|error| finding(Severity::Blocker, "OlderAgent", error));
+            let refused =
+                choose(&answer).err().map(|error| finding(Severity::Blocker, "OlderAgent", error));
             answer.findings.into_iter().chain(refused).collect()
         }
         Err(error) => {
             let message = format!(
-                "failed to check the task's requirements on the target: {error:#}; a migration checks them again \
-                before it freezes the task"
+                "failed to check the task's requirements on the target: {error:#}; a migration \
+                 checks them again before it freezes the task"
             );
             vec![finding(Severity::Warning, "Target", message)]
         }
@@ -110,7 +125,9 @@ fn findings(
 
 fn lack(lack: &UnmetRequirement) -> PreflightFinding {
     match lack {
-        UnmetRequirement::Blocker(need) => PreflightFinding { message: lack.to_string(), ..blocker(need) },
+        UnmetRequirement::Blocker(need) => {
+            PreflightFinding { message: lack.to_string(), ..blocker(need) }
+        }
         UnmetRequirement::WritableLayerTooLarge { .. } => {
             finding(Severity::Blocker, "InsufficientCapacity", lack)
         }
@@ -119,27 +136,44 @@ fn lack(lack: &UnmetRequirement) -> PreflightFinding {
 
 /// Converts a migration blocker to a finding for the user.
 pub(super) fn blocker(blocker: &Blocker) -> PreflightFinding {
-    let variant: String = format!("{blocker:?}").chars().take_while(|c| c.is_alphanumeric()).collect();
+    let variant: String =
+        format!("{blocker:?}").chars().take_while(|c| c.is_alphanumeric()).collect();
     finding(Severity::Blocker, &variant, blocker)
 }
 
 pub(super) fn finding(severity: Severity, check: &str, message: impl Display) -> PreflightFinding {
-    PreflightFinding { severity: severity.into(), check: check.into(), message: format!("{message:#}") }
+    PreflightFinding {
+        severity: severity.into(),
+        check: check.into(),
+        message: format!("{message:#}"),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use anyhow::anyhow;
     use dray_migration::preflight::TargetResource;
 
+    use super::*;
+
     #[test]
     fn unmet_needs_block_and_unreachable_target_warns() {
-        let lacks =
-            blocker(&Blocker::InsufficientCapacity { of: TargetResource::Disk, needed: 9, available: 7 });
-        assert_eq!((lacks.severity(), lacks.check.as_str()), (Severity::Blocker, "InsufficientCapacity"));
-        assert!(lacks.message.starts_with("the task needs 9 bytes of disk space on the target, but only 7"));
-        let offer = || Ok(OfferResponse { findings: vec![lacks.clone()], ..OfferResponse::default() });
+        let lacks = blocker(&Blocker::InsufficientCapacity {
+            of: TargetResource::Disk,
+            needed: 9,
+            available: 7,
+        });
+        assert_eq!(
+            (lacks.severity(), lacks.check.as_str()),
+            (Severity::Blocker, "InsufficientCapacity")
+        );
+        assert!(
+            lacks
+                .message
+                .starts_with("the task needs 9 bytes of disk space on the target, but only 7")
+        );
+        let offer =
+            || Ok(OfferResponse { findings: vec![lacks.clone()], ..OfferResponse::default() });
         assert_eq!(findings(offer(), |_| Ok(1)), std::slice::from_ref(&lacks));
         let older = findings(offer(), |_| Err(anyhow!("too old"))).remove(1);
         assert_eq!((older.severity(), older.message.as_str()), (Severity::Blocker, "too old"));

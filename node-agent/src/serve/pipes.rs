@@ -2,9 +2,13 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
+
 use tokio::io::unix::AsyncFd;
 
-#[expect(deprecated, reason = "an OwnedFd keeps its descriptor open, and the replacement API is unsafe")]
+#[expect(
+    deprecated,
+    reason = "an OwnedFd keeps its descriptor open, and the replacement API is unsafe"
+)]
 pub(super) fn async_fd(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::new(fd)
 }

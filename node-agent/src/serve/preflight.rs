@@ -1,11 +1,6 @@
-//! Migration preflight: reports the blockers and estimated cost of migrating a task from this node, without
-//! changing anything.
+//! Migration preflight: reports the blockers and estimated cost of migrating a task from this node,
+//! without changing anything.
 
-use super::inspection::inspect;
-use super::{cost, offer};
-use crate::probe::ProbeLocks;
-use crate::rpc;
-use crate::send::{EXEC_GRACE, MigrationSource, PastCosts, USE_AUTO, blocks};
 use anyhow::Result;
 use dray_migration::preflight::Blocker;
 use dray_model::NodeName;
@@ -17,6 +12,12 @@ use dray_proto::v1::PreflightFinding;
 use dray_proto::v1::Severity;
 use tonic::Status;
 
+use super::inspection::inspect;
+use super::{cost, offer};
+use crate::probe::ProbeLocks;
+use crate::rpc;
+use crate::send::{EXEC_GRACE, MigrationSource, PastCosts, USE_AUTO, blocks};
+
 /// Inspects a task on this node for migration blockers, checks the target, and estimates the cost.
 pub(super) async fn preflight(
     source: &MigrationSource,
@@ -25,20 +26,24 @@ pub(super) async fn preflight(
 ) -> Result<PreflightResponse, Status> {
     let task: TaskId = request.task.parse().map_err(rpc::invalid_argument)?;
     let target: NodeName = request.target.parse().map_err(rpc::invalid_argument)?;
-    let params =
-        request.params.ok_or_else(|| Status::invalid_argument("migration parameters are missing"))?;
+    let params = request
+        .params
+        .ok_or_else(|| Status::invalid_argument("migration parameters are missing"))?;
     let params = MigrationParams::try_from(params).map_err(rpc::invalid_argument)?;
     let id = InstanceId { task: task.clone(), epoch: Epoch(request.epoch) };
     let machine = &source.machine;
     // Hold the probe lock, or the inspection would find an exec probe's process in the container.
     let turn = probe_locks.lock(&id).await;
     let assignment = source.node.assignment();
-    let inspection =
-        machine.blocking_for(&id, move |machine, id| inspect(machine, &assignment, id, params)).await;
+    let inspection = machine
+        .blocking_for(&id, move |machine, id| inspect(machine, &assignment, id, params))
+        .await;
     drop(turn);
-    let inspection = inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
+    let inspection =
+        inspection.map_err(|error| Status::failed_precondition(format!("{error:#}")))?;
     let counts = &inspection.report.counts;
-    let long_freeze = source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
+    let long_freeze =
+        source.history.check_freeze(&task, counts, params.predicted_freeze_limit_ms());
     let lowered_limit = source.check_lowered_limits(&id).map_err(rpc::internal)?;
     let mut findings: Vec<PreflightFinding> = inspection
         .blockers
@@ -81,7 +86,8 @@ fn finding(blocker: &Blocker) -> PreflightFinding {
         );
         return offer::finding(Severity::Warning, "Entered", message);
     }
-    let message = format!("{blocker}; a migration waits up to {} s for this to pass", timeout.as_secs());
+    let message =
+        format!("{blocker}; a migration waits up to {} s for this to pass", timeout.as_secs());
     if blocker.is_passing_fork() {
         return offer::finding(Severity::Warning, "OverLimit", message);
     }
@@ -92,13 +98,15 @@ fn finding(blocker: &Blocker) -> PreflightFinding {
 fn postcopy_warning(params: MigrationParams) -> PreflightFinding {
     let when = match params.mode {
         MigrationMode::PostCopy => "",
-        MigrationMode::Auto | MigrationMode::PreCopy | MigrationMode::StopCopy | MigrationMode::Never => {
-            "if pre-copy doesn't converge in time, "
-        }
+        MigrationMode::Auto
+        | MigrationMode::PreCopy
+        | MigrationMode::StopCopy
+        | MigrationMode::Never => "if pre-copy doesn't converge in time, ",
     };
     let message = format!(
-        "{when}the task resumes on the target before all of its memory has arrived; if the source node fails before then, \
-            the task loses its memory and is restarted according to its restart policy"
+        "{when}the task resumes on the target before all of its memory has arrived; if the source \
+         node fails before then, the task loses its memory and is restarted according to its \
+         restart policy"
     );
     offer::finding(Severity::Warning, "PostCopy", message)
 }

@@ -14,20 +14,21 @@ mod sync;
 mod tests;
 mod writer;
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use anyhow::Result;
+use dray_model::ids::CheckpointName;
 pub use format::{CheckpointHeader, CheckpointTrailer};
 pub use reader::CheckpointChain;
 pub(crate) use store::{CheckpointStore, create, describe};
 pub(crate) use sync::{ensure_chain, refresh, scan_store, sync_store};
+use tokio::sync::{Mutex, watch};
 pub use writer::CheckpointWriter;
 
 use crate::handle::NodeHandle;
 use crate::machine::{Machine, blocking};
 use crate::storage::pending_imports::PendingImports;
-use anyhow::Result;
-use dray_model::ids::CheckpointName;
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use tokio::sync::{Mutex, watch};
 
 /// The checkpoints on this node. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -37,10 +38,11 @@ pub(crate) struct Checkpoints {
     pub(crate) store: Arc<CheckpointStore>,
     /// Digest of each checkpoint file stored on this node.
     digests: watch::Sender<BTreeMap<CheckpointName, String>>,
-    /// Checkpoints that were imported on this node, but that the scheduler has not listed in the node's
-    /// assignment (desired state) yet.
+    /// Checkpoints that were imported on this node, but that the scheduler has not listed in the
+    /// node's assignment (desired state) yet.
     pub(crate) expected: PendingImports<CheckpointName>,
-    /// Held while a checkpoint is downloaded, so that the same file is never fetched twice concurrently.
+    /// Held while a checkpoint is downloaded, so that the same file is never fetched twice
+    /// concurrently.
     fetching: Arc<Mutex<()>>,
 }
 

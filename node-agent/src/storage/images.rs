@@ -1,5 +1,6 @@
-//! Reconciles the node's container images with its assignment (desired state): fetches missing images from
-//! other nodes and removes unused ones. A registry is contacted only when a scheduler requests a pull.
+//! Reconciles the node's container images with its assignment (desired state): fetches missing
+//! images from other nodes and removes unused ones. A registry is contacted only when a scheduler
+//! requests a pull.
 
 mod layers;
 mod peers;
@@ -7,23 +8,24 @@ mod progress;
 mod pull;
 pub(crate) mod registry;
 
-pub(crate) use progress::ProgressTracker;
-pub(crate) use pull::pull;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use crate::handle::{NodeHandle, publish};
-use crate::machine::Machine;
-use crate::storage::pending_imports::PendingImports;
 use anyhow::{Context as _, Result, bail};
 use dray_image::{Digest, GcSummary, ImageReference};
 use dray_model::assignment::{ImageAssignment, ImageReport};
 use dray_model::image::pinned;
 use dray_proto::v1::ImageProgress;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
-use std::sync::{Arc, Weak};
-use std::time::Duration;
+pub(crate) use progress::ProgressTracker;
+pub(crate) use pull::pull;
 use tokio::sync::{Notify, Semaphore, watch};
+
+use crate::handle::{NodeHandle, publish};
+use crate::machine::Machine;
+use crate::storage::pending_imports::PendingImports;
 
 /// Delay before retrying a failed image fetch, removal or garbage collection.
 const IMAGE_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -35,12 +37,13 @@ pub(crate) struct Images {
     pub(crate) node: NodeHandle,
     /// The container images stored on this node, and those found missing, by reference.
     stored: watch::Sender<BTreeMap<String, ImageReport>>,
-    /// Container images that were imported on this node and that the scheduler hasn't assigned to it yet, by
-    /// name and digest.
+    /// Container images that were imported on this node and that the scheduler hasn't assigned to
+    /// it yet, by name and digest.
     pub(crate) pending_imports: PendingImports<String>,
     /// The container images that are being fetched from other nodes.
     fetches: Arc<Mutex<BTreeMap<Digest, Weak<SharedFetch>>>>,
-    /// Wakes [`run_reconciler`] to collect garbage after a pull, because an aborted pull may leave orphaned layers.
+    /// Wakes [`run_reconciler`] to collect garbage after a pull, because an aborted pull may leave
+    /// orphaned layers.
     pull_ended: Arc<Notify>,
 }
 
@@ -87,16 +90,20 @@ impl Images {
     fn fetching(&self, digest: &Digest) -> Arc<SharedFetch> {
         let mut fetches = self.fetches.lock();
         fetches.retain(|_, fetching| fetching.strong_count() > 0);
-        let new =
-            || Arc::new(SharedFetch { permit: Semaphore::new(1), progress: ProgressTracker::default() });
+        let new = || {
+            Arc::new(SharedFetch {
+                permit: Semaphore::new(1),
+                progress: ProgressTracker::default(),
+            })
+        };
         let fetching = fetches.get(digest).and_then(Weak::upgrade).unwrap_or_else(new);
         fetches.insert(digest.clone(), Arc::downgrade(&fetching));
         fetching
     }
 }
 
-/// Fetches and removes container images to match the node's assignment (desired state). Runs for the lifetime
-/// of the agent.
+/// Fetches and removes container images to match the node's assignment (desired state). Runs for
+/// the lifetime of the agent.
 pub(crate) async fn run_reconciler(images: Images) {
     refresh(&images).await;
     let mut assignment = images.node.watch_assignment();
@@ -104,9 +111,11 @@ pub(crate) async fn run_reconciler(images: Images) {
     let mut needs_gc = true;
     loop {
         let assigned: Vec<_> = assignment.borrow_and_update().images.values().cloned().collect();
-        let (surplus, wanted): (Vec<_>, Vec<_>) = assigned.into_iter().partition(|image| image.unused);
+        let (surplus, wanted): (Vec<_>, Vec<_>) =
+            assigned.into_iter().partition(|image| image.unused);
         let mut needs_retry = false;
-        let known: BTreeSet<_> = wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
+        let known: BTreeSet<_> =
+            wanted.iter().map(|image| pinned(&image.reference, &image.digest)).collect();
         images.pending_imports.prune(|image| known.contains(image));
         for image in wanted.into_iter().filter(|image| !is_listed(&images, image)) {
             if let Err(error) = ensure(&images, &image).await {
@@ -142,7 +151,8 @@ pub(crate) async fn run_reconciler(images: Images) {
     }
 }
 
-/// Lists the container images on this node and publishes the list, so that it is reported to the leader.
+/// Lists the container images on this node and publishes the list, so that it is reported to the
+/// leader.
 pub(crate) async fn refresh(images: &Images) {
     match images.machine.blocking(list).await {
         Ok(kept) => publish(&images.stored, kept),
@@ -164,7 +174,8 @@ fn list(machine: &Machine) -> Result<BTreeMap<String, ImageReport>> {
     Ok(kept)
 }
 
-/// Fetches and unpacks a task's image if necessary. Returns its layer directories, lowest layer first.
+/// Fetches and unpacks a task's image if necessary. Returns its layer directories, lowest layer
+/// first.
 pub(crate) async fn layers(
     images: &Images,
     image: Option<&ImageAssignment>,
@@ -172,7 +183,10 @@ pub(crate) async fn layers(
 ) -> Result<Vec<PathBuf>> {
     let image = image.with_context(|| {
         let name = dray_model::image::name(name);
-        format!("image {name} not found on any node: run `clusterctl image pull {name}`, or import it again with `clusterctl image import FILE --name {name}`")
+        format!(
+            "image {name} not found on any node: run `clusterctl image pull {name}`, or import it \
+             again with `clusterctl image import FILE --name {name}`"
+        )
     })?;
     let digest = ensure(images, image).await?;
     let name = image.reference.clone();
@@ -183,7 +197,8 @@ pub(crate) async fn layers(
     images.machine.blocking(unpack).await
 }
 
-/// The leader names no sources for an image that it believes to be here, which is wrong if the disk was wiped.
+/// The leader names no sources for an image that it believes to be here, which is wrong if the disk
+/// was wiped.
 fn report_missing(images: &Images, reference: &ImageReference, digest: &Digest) {
     let key = reference.pinned(digest).to_string();
     let report = ImageReport {
@@ -192,9 +207,9 @@ fn report_missing(images: &Images, reference: &ImageReference, digest: &Digest) 
         size_bytes: 0,
         removed: true,
     };
-    images
-        .stored
-        .send_if_modified(|stored| !stored.contains_key(&key) && stored.insert(key, report).is_none());
+    images.stored.send_if_modified(|stored| {
+        !stored.contains_key(&key) && stored.insert(key, report).is_none()
+    });
 }
 
 /// Fetches a container image from another node, unless this node already has it.
@@ -207,7 +222,8 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     let fetching = images.fetching(&digest);
     let _guard = fetching.permit.acquire().await?;
     if is_present(images, &reference, &digest).await? {
-        // The caller that fetched the image may have been cancelled before reporting it to the leader.
+        // The caller that fetched the image may have been cancelled before reporting it to the
+        // leader.
         refresh(images).await;
         return Ok(digest);
     }
@@ -216,7 +232,13 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     }
     let mut failures = Vec::new();
     for holder in image.holders.iter().filter(|holder| **holder != images.machine.config.listen) {
-        match peers::fetch(images, &holder.to_string(), &reference.pinned(&digest), &fetching.progress).await
+        match peers::fetch(
+            images,
+            &holder.to_string(),
+            &reference.pinned(&digest),
+            &fetching.progress,
+        )
+        .await
         {
             Ok(()) => {
                 tracing::info!(image = %reference, %holder, "fetched image");
@@ -233,13 +255,14 @@ async fn ensure(images: &Images, image: &ImageAssignment) -> Result<Digest> {
     }
 }
 
-/// Whether this node has the container image. If it is stored only under another name, it is also tagged with
-/// `reference` pinned to `digest`. Only imports create names without a digest.
+/// Whether this node has the container image. If it is stored only under another name, it is also
+/// tagged with `reference` pinned to `digest`. Only imports create names without a digest.
 async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest) -> Result<bool> {
     let pinned = reference.pinned(digest);
     let wanted = digest.clone();
     let tag = move |machine: &Machine| {
-        let known = machine.images.list()?.iter().any(|(name, digest)| name.pinned(digest) == pinned);
+        let known =
+            machine.images.list()?.iter().any(|(name, digest)| name.pinned(digest) == pinned);
         Ok((known, !known && machine.images.tag(&pinned, &wanted)?))
     };
     let (known, named) = images.machine.blocking(tag).await?;
@@ -251,7 +274,11 @@ async fn is_present(images: &Images, reference: &ImageReference, digest: &Digest
 
 /// Whether the last listing of this node's images had this one.
 fn is_listed(images: &Images, image: &ImageAssignment) -> bool {
-    images.stored.borrow().get(&pinned(&image.reference, &image.digest)).is_some_and(|stored| !stored.removed)
+    images
+        .stored
+        .borrow()
+        .get(&pinned(&image.reference, &image.digest))
+        .is_some_and(|stored| !stored.removed)
 }
 
 /// Whether the node's current assignment (desired state) still marks the container image as unused.
@@ -269,8 +296,8 @@ async fn untag(images: &Images, image: &ImageAssignment) -> Result<()> {
     Ok(())
 }
 
-/// Deletes the blobs and layers that no image references. Returns false if the collection must be retried
-/// later.
+/// Deletes the blobs and layers that no image references. Returns false if the collection must be
+/// retried later.
 pub(crate) async fn collect_garbage(images: &Images) -> bool {
     match images.machine.blocking(|machine| Ok(machine.images.collect_garbage()?)).await {
         Ok(GcSummary { blobs, layers, blob_bytes }) => {
@@ -293,8 +320,9 @@ pub(crate) async fn collect_garbage(images: &Images) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::image::normalized;
+
+    use super::*;
 
     #[test]
     fn manifest_and_store_normalize_references_alike() {

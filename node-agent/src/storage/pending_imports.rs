@@ -1,20 +1,21 @@
-//! Tracks container images and checkpoints that were recently imported on this node and may not be in the
-//! cluster state (Raft log) yet.
+//! Tracks container images and checkpoints that were recently imported on this node and may not be
+//! in the cluster state (Raft log) yet.
 //!
-//! The node garbage-collects whatever is not assigned to it. A fresh import can't be assigned yet, so it gets
-//! a grace period.
+//! The node garbage-collects whatever is not assigned to it. A fresh import can't be assigned yet,
+//! so it gets a grace period.
 
-use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long an imported container image or checkpoint is protected from garbage collection while it waits to
-/// be recorded in the Raft log.
+use parking_lot::Mutex;
+
+/// How long an imported container image or checkpoint is protected from garbage collection while it
+/// waits to be recorded in the Raft log.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Names of recently imported container images or checkpoints, each with the time until which it is protected
-/// from garbage collection. Cheap to clone.
+/// Names of recently imported container images or checkpoints, each with the time until which it is
+/// protected from garbage collection. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct PendingImports<K>(Arc<Mutex<BTreeMap<K, Instant>>>);
 
@@ -23,7 +24,8 @@ impl<K: Ord + Clone> PendingImports<K> {
         PendingImports(Arc::default())
     }
 
-    /// Protects a newly imported image or checkpoint from garbage collection for [`IMPORT_TIMEOUT`].
+    /// Protects a newly imported image or checkpoint from garbage collection for
+    /// [`IMPORT_TIMEOUT`].
     pub(crate) fn insert(&self, imported: K) {
         self.insert_with_timeout(imported, IMPORT_TIMEOUT);
     }
@@ -33,8 +35,8 @@ impl<K: Ord + Clone> PendingImports<K> {
         self.0.lock().insert(imported, Instant::now() + timeout);
     }
 
-    /// Stops protecting the imported images or checkpoints that have reached the Raft log (`is_known`) or
-    /// whose grace period has expired.
+    /// Stops protecting the imported images or checkpoints that have reached the Raft log
+    /// (`is_known`) or whose grace period has expired.
     pub(crate) fn prune(&self, is_known: impl Fn(&K) -> bool) {
         let mut imported = self.0.lock();
         imported.retain(|key, until| Instant::now() < *until && !is_known(key));

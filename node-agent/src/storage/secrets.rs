@@ -1,17 +1,17 @@
 //! Provides secrets and configs to containers.
 //!
-//! A node's assignment from the scheduler names the secret versions to use, but never contains their values.
-//! The node fetches the values from a scheduler when it creates a container; on a migration target, that is
-//! long before the freeze. It keeps them on a tmpfs ([`store`]) until the task's instance is removed, so a
-//! container can restart while no scheduler is running, and no value reaches the node's disk.
+//! A node's assignment from the scheduler names the secret versions to use, but never contains
+//! their values. The node fetches the values from a scheduler when it creates a container; on a
+//! migration target, that is long before the freeze. It keeps them on a tmpfs ([`store`]) until the
+//! task's instance is removed, so a container can restart while no scheduler is running, and no
+//! value reaches the node's disk.
 
 mod store;
 
-pub(crate) use store::SecretMounts;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
-use crate::storage::volumes::is_in_transfer;
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::assignment::TaskAssignment;
 use dray_model::ids::InstanceId;
@@ -21,15 +21,18 @@ use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::node_secret_service_client::NodeSecretServiceClient;
 use dray_proto::internal::{SecretContent, SecretSource};
 use parking_lot::Mutex;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Duration;
+pub(crate) use store::SecretMounts;
 use store::{SecretStore, SecretValues};
 use tokio::time::timeout;
 
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
+use crate::storage::volumes::is_in_transfer;
+
 /// Timeout for fetching a secret or config from one scheduler.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum interval between checks for outdated secret and config files that have `onChange: update`.
+/// Maximum interval between checks for outdated secret and config files that have
+/// `onChange: update`.
 const UPDATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Fetches and stores the secrets and configs of this node's containers. Cheap to clone.
@@ -37,8 +40,8 @@ const UPDATE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Secrets {
     machine: Machine,
     node: NodeHandle,
-    /// The secret files on the tmpfs. The lock prevents an update from recreating files that were just
-    /// removed.
+    /// The secret files on the tmpfs. The lock prevents an update from recreating files that were
+    /// just removed.
     store: Arc<Mutex<SecretStore>>,
 }
 
@@ -57,8 +60,8 @@ impl Secrets {
         Secrets { machine: machine.clone(), node: node.clone(), store: Arc::new(Mutex::new(store)) }
     }
 
-    /// Gets the secret and config values that a container uses, contacting a scheduler only for those not
-    /// cached.
+    /// Gets the secret and config values that a container uses, contacting a scheduler only for
+    /// those not cached.
     pub(crate) async fn fetch(
         &self,
         id: &InstanceId,
@@ -91,15 +94,17 @@ impl Secrets {
         self.store.lock().remove(id).context("failed to remove the container's secrets")
     }
 
-    /// Keeps secret and config files that have `onChange: update` at the versions that the scheduler assigns.
-    /// Runs for the lifetime of the agent.
+    /// Keeps secret and config files that have `onChange: update` at the versions that the
+    /// scheduler assigns. Runs for the lifetime of the agent.
     pub(crate) async fn run_updater(self) {
         let mut changes = self.node.watch_assignment();
         loop {
             let assignment = self.node.assignment();
-            // Skip tasks being migrated or checkpointed, because CRIU checks the sizes of open files on
-            // restore.
-            for task in assignment.tasks.values().filter(|task| !is_in_transfer(&assignment, &task.task)) {
+            // Skip tasks being migrated or checkpointed, because CRIU checks the sizes of open
+            // files on restore.
+            for task in
+                assignment.tasks.values().filter(|task| !is_in_transfer(&assignment, &task.task))
+            {
                 if let Err(error) = self.update(task).await {
                     tracing::warn!(task = %task.task, "failed to update secret files: {error:#}");
                 }
@@ -127,21 +132,26 @@ impl Secrets {
         Ok(())
     }
 
-    /// Requests a secret or config from all schedulers concurrently and takes the first success, so that an
-    /// unreachable scheduler doesn't delay a container's start.
+    /// Requests a secret or config from all schedulers concurrently and takes the first success, so
+    /// that an unreachable scheduler doesn't delay a container's start.
     async fn fetch_from_any(&self, source: &SecretRef) -> Result<SecretContent> {
         let schedulers = self.node.schedulers(&self.machine.config.schedulers).into_iter();
         let requests = schedulers.map(|scheduler| Box::pin(self.fetch_from(scheduler, source)));
         let answer = futures::future::select_ok(requests).await;
-        Ok(answer.with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?.0)
+        Ok(answer
+            .with_context(|| format!("failed to fetch {} {}", source.id.kind, source.reference()))?
+            .0)
     }
 
     async fn fetch_from(&self, scheduler: SocketAddr, source: &SecretRef) -> Result<SecretContent> {
-        let channel =
-            self.machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
+        let channel = self
+            .machine
+            .credentials
+            .channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
         let mut client = NodeSecretServiceClient::new(channel);
         let answer = timeout(FETCH_TIMEOUT, client.fetch(SecretSource::from(source.clone()))).await;
-        let answer = answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
+        let answer =
+            answer.with_context(|| format!("request to scheduler {scheduler} timed out"))?;
         Ok(answer.map_err(|status| anyhow!("{scheduler}: {}", status.message()))?.into_inner())
     }
 }

@@ -1,5 +1,6 @@
-//! Background volume management: deletes the volumes that the cluster has discarded, replicates this node's
-//! volumes to other nodes, stores replicas for other nodes, and exports and imports volumes for users.
+//! Background volume management: deletes the volumes that the cluster has discarded, replicates
+//! this node's volumes to other nodes, stores replicas for other nodes, and exports and imports
+//! volumes for users.
 //!
 //! ```text
 //! task's volumes -> snapshot -> send -> (network) -> receive -> replica -> (snapshot time) -> leader
@@ -13,15 +14,17 @@ mod send;
 mod snapshot;
 mod usage;
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::assignment::{Assignment, CheckpointAction, ReplicationOutcome};
+use dray_model::{TaskId, VolumeDir};
+use snapshot::SnapshotInput;
+use tokio::sync::watch;
+
 use crate::handle::NodeHandle;
 use crate::instance::{LocalVolume, local_volume, sweep_imports};
 use crate::machine::Machine;
 use crate::machine::volume_links::SenderGuard;
-use dray_model::assignment::{Assignment, CheckpointAction, ReplicationOutcome};
-use dray_model::{TaskId, VolumeDir};
-use snapshot::SnapshotInput;
-use std::collections::{BTreeMap, BTreeSet};
-use tokio::sync::watch;
 
 /// Shared state for this node's volume deletion, replication and export. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -30,8 +33,8 @@ pub(crate) struct VolumeService {
     node: NodeHandle,
     /// Volumes that the scheduler has told this node to delete, and that are now gone.
     pub(crate) discarded: watch::Sender<BTreeSet<VolumeDir>>,
-    /// Volume replication status: the latest snapshot of each volume replica stored on this node, and the
-    /// error for each replica on another node that this node fails to update.
+    /// Volume replication status: the latest snapshot of each volume replica stored on this node,
+    /// and the error for each replica on another node that this node fails to update.
     pub(crate) replicated: watch::Sender<BTreeMap<VolumeDir, ReplicationOutcome>>,
     /// Whether the node's disk is nearly full. `None` until first measured.
     pub(crate) disk_pressure: watch::Sender<Option<bool>>,
@@ -45,12 +48,18 @@ impl VolumeService {
         VolumeService { machine, node, discarded, replicated, disk_pressure }
     }
 
-    /// Deletes and replicates volumes as assigned, and monitors disk pressure. Runs until the agent exits.
+    /// Deletes and replicates volumes as assigned, and monitors disk pressure. Runs until the agent
+    /// exits.
     pub(crate) async fn run(&self) {
         if let Err(error) = self.machine.blocking(sweep_imports).await {
             tracing::warn!("failed to remove interrupted imports: {error:#}");
         }
-        tokio::join!(discard::run(self), send::run(self), missing::run(self), usage::watch_pressure(self));
+        tokio::join!(
+            discard::run(self),
+            send::run(self),
+            missing::run(self),
+            usage::watch_pressure(self)
+        );
     }
 }
 

@@ -1,11 +1,15 @@
-//! Archives: the named byte streams of a migration, split into chunks. They carry all of a container's state
-//! except its memory pages: metadata, CRIU images, writable layer, logs, volumes and tmpfs mounts.
+//! Archives: the named byte streams of a migration, split into chunks. They carry all of a
+//! container's state except its memory pages: metadata, CRIU images, writable layer, logs, volumes
+//! and tmpfs mounts.
 //!
-//! Archive contents have their own checksums (see [`dray_migration::files`]). This module only ensures
-//! that a broken stream is an error and is never mistaken for a short archive.
+//! Archive contents have their own checksums (see [`dray_migration::files`]). This module only
+//! ensures that a broken stream is an error and is never mistaken for a short archive.
 
-use super::coding::decompress;
-use super::{CHUNK_BYTES, Outbox, OutboxItem};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{Error, Read, Write};
+use std::path::PathBuf;
+
 use anyhow::{Result, bail};
 use bytes::Bytes;
 use dray_agent_core::counters::Totals;
@@ -13,11 +17,10 @@ use dray_agent_core::health::HealthRecord;
 use dray_agent_core::multi_container::ExitedContainer;
 use dray_network::Flow;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::fmt;
-use std::io::{Error, Read, Write};
-use std::path::PathBuf;
 use tokio::sync::mpsc;
+
+use super::coding::decompress;
+use super::{CHUNK_BYTES, Outbox, OutboxItem};
 
 /// Task state that a migration's target needs in addition to memory and files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -43,12 +46,13 @@ pub(crate) struct TaskMetadata {
 pub(crate) struct SidecarMetadata {
     /// The container's health probe state.
     pub(crate) health: Option<HealthRecord>,
-    /// Set if the container has exited and the task runs on without it. Only its logs are sent in that case.
+    /// Set if the container has exited and the task runs on without it. Only its logs are sent in
+    /// that case.
     pub(crate) finished: Option<ExitedContainer>,
 }
 
-/// Checksums of a migrating task's file trees and volumes, keyed by the name of the archive that carries
-/// each.
+/// Checksums of a migrating task's file trees and volumes, keyed by the name of the archive that
+/// carries each.
 pub(crate) type TreeChecksums = BTreeMap<String, dray_migration::Checksums>;
 
 /// What the source has cached of each of a task's volumes.
@@ -57,8 +61,8 @@ pub(crate) type PageCache = BTreeMap<String, dray_volume::CachedFiles>;
 /// The source leaves out a larger [`PageCache`].
 pub(crate) const PAGE_CACHE_BYTES_MAX: u64 = 16 << 20;
 
-/// Name of the migration archive that holds the [`TaskMetadata`]. It is the first archive sent after the task
-/// is frozen.
+/// Name of the migration archive that holds the [`TaskMetadata`]. It is the first archive sent
+/// after the task is frozen.
 pub(crate) const METADATA_ARCHIVE: &str = "note";
 
 /// Name of the archives that each hold one update of a pre-restore.
@@ -66,8 +70,8 @@ pub(crate) const PRE_RESTORE_ARCHIVE: &str = "pre-restore";
 /// Name of the archive that holds the CRIU images.
 pub(super) const CHECKPOINT_ARCHIVE: &str = "checkpoint";
 
-/// Identifies one of a migration's archives (named byte streams) by the part of a container's state that it
-/// holds.
+/// Identifies one of a migration's archives (named byte streams) by the part of a container's state
+/// that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Archive {
     /// The [`TaskMetadata`] (such as health state and external connections), as JSON.
@@ -89,14 +93,14 @@ pub(crate) enum Archive {
     Tmpfs(PathBuf),
     /// The blocks of the task's volume with this name.
     Blocks(String),
-    /// A part of the named sidecar's state. All other variants refer to the main container or to the whole
-    /// task.
+    /// A part of the named sidecar's state. All other variants refer to the main container or to
+    /// the whole task.
     Sidecar(String, Box<Archive>),
 }
 
 impl Archive {
-    /// Returns the identifier of this same part of the state for the named sidecar, or for the main container
-    /// if `None`.
+    /// Returns the identifier of this same part of the state for the named sidecar, or for the main
+    /// container if `None`.
     pub(crate) fn for_container(self, sidecar: Option<&str>) -> Archive {
         match sidecar {
             Some(name) => Archive::Sidecar(name.into(), Box::new(self)),
@@ -104,8 +108,8 @@ impl Archive {
         }
     }
 
-    /// Splits this archive identifier into the sidecar that it belongs to, if any, and the part of the
-    /// container's state that it names. Inverse of [`Archive::for_container`].
+    /// Splits this archive identifier into the sidecar that it belongs to, if any, and the part of
+    /// the container's state that it names. Inverse of [`Archive::for_container`].
     pub(crate) fn split(&self) -> (Option<&str>, &Archive) {
         if let Archive::Sidecar(name, part) = self { (Some(name), part) } else { (None, self) }
     }
@@ -121,8 +125,8 @@ impl Archive {
         }
     }
 
-    /// Returns whether this archive holds a container's output log. Logs are written by the container's shim,
-    /// not by the container.
+    /// Returns whether this archive holds a container's output log. Logs are written by the
+    /// container's shim, not by the container.
     pub(crate) fn is_log(&self) -> bool {
         matches!(self.split().1, Archive::Log | Archive::PreviousLog)
     }
@@ -176,8 +180,8 @@ impl std::str::FromStr for Archive {
     }
 }
 
-/// Sends one archive (a named byte stream, such as a file tree) to a migration's target in chunks. The
-/// archive is complete only after [`ArchiveWriter::finish`].
+/// Sends one archive (a named byte stream, such as a file tree) to a migration's target in chunks.
+/// The archive is complete only after [`ArchiveWriter::finish`].
 pub(crate) struct ArchiveWriter {
     outbox: Outbox,
     name: String,
@@ -225,7 +229,8 @@ pub(crate) struct ArchiveReader {
     done: bool,
 }
 
-/// A chunk of an archive received from a migration's source, or its end, as passed to an [`ArchiveReader`].
+/// A chunk of an archive received from a migration's source, or its end, as passed to an
+/// [`ArchiveReader`].
 pub(crate) enum ArchivePart {
     /// A chunk of the archive's data as received, so possibly still compressed.
     Data {
@@ -267,7 +272,8 @@ mod tests {
     #[test]
     fn archive_names_round_trip() {
         let tmpfs = Archive::Tmpfs("/dev/shm".into());
-        let trees = [Archive::Files, Archive::Log, Archive::PreviousLog, Archive::Blocks("data".into())];
+        let trees =
+            [Archive::Files, Archive::Log, Archive::PreviousLog, Archive::Blocks("data".into())];
         for archive in trees.into_iter().chain([Archive::Metadata, Archive::Checkpoint, tmpfs]) {
             assert_eq!(archive.to_string().parse::<Archive>().unwrap(), archive);
         }
@@ -277,7 +283,9 @@ mod tests {
     #[test]
     fn truncated_stream_is_an_error() {
         let (to, from) = mpsc::channel(4);
-        to.blocking_send(ArchivePart::Data { coding: 0, data: Bytes::from_static(b"abc") }).ok().unwrap();
+        to.blocking_send(ArchivePart::Data { coding: 0, data: Bytes::from_static(b"abc") })
+            .ok()
+            .unwrap();
         drop(to);
         assert!(ArchiveReader::new(from).read_to_end(&mut Vec::new()).is_err());
         let (to, from) = mpsc::channel(4);

@@ -1,9 +1,10 @@
 //! Wall-clock time, and a stopwatch for the steps of a migration.
 
-use dray_linux::clock::unix_us;
-use dray_model::migration::{MigrationStep, Side};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
+
+use dray_linux::clock::unix_us;
+use dray_model::migration::{MigrationStep, Side};
 
 /// Times the consecutive steps of one side (source or target) of a migration.
 #[derive(Debug)]
@@ -19,7 +20,8 @@ impl Stopwatch {
         Stopwatch { side, steps: Vec::new(), lap_start_us: unix_us(), lap_start: Instant::now() }
     }
 
-    /// Records the duration of the current migration step under `name` and starts timing the next one.
+    /// Records the duration of the current migration step under `name` and starts timing the next
+    /// one.
     pub(crate) fn lap(&mut self, name: &str) {
         self.steps.push(step(self.side, name, self.lap_start_us, self.lap_start.elapsed()));
         self.lap_start_us = unix_us();

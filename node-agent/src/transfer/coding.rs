@@ -1,14 +1,16 @@
 //! Encodes memory pages as migration messages, and decodes them.
 //!
-//! Messages are untrusted. The page runs (ranges of consecutive pages) must be valid user-space addresses,
-//! the data must fill them exactly, and the checksum must match both.
+//! Messages are untrusted. The page runs (ranges of consecutive pages) must be valid user-space
+//! addresses, the data must fill them exactly, and the checksum must match both.
 
-use super::CHUNK_BYTES;
+use std::time::Instant;
+
 use bytes::Bytes;
 use dray_agent_core::compression::{AdaptiveCompression, ChunkEncoding};
 use dray_migration::{PAGE_BYTES, Ranges, Span};
 use dray_proto::internal::{Coding, MigratePages, PageRun};
-use std::time::Instant;
+
+use super::CHUNK_BYTES;
 
 /// End of the user address space on x86-64 without five-level paging.
 const ADDRESS_MAX: u64 = 1 << 47;
@@ -31,10 +33,12 @@ pub(crate) struct Pages {
 /// Why a migration message that carries memory pages can't be decoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CodingError {
-    /// A range of memory pages is outside the user address space, is empty, or overlaps the previous range.
+    /// A range of memory pages is outside the user address space, is empty, or overlaps the
+    /// previous range.
     #[error("invalid page range: {count} pages at page number {first:#x}")]
     Address {
-        /// Page number (virtual address divided by the page size) at which the invalid range starts.
+        /// Page number (virtual address divided by the page size) at which the invalid range
+        /// starts.
         first: u64,
         count: u32,
     },
@@ -53,7 +57,8 @@ pub(crate) enum CodingError {
     Checksum { process: u32 },
 }
 
-/// Encodes memory pages as a migration message, compressing the data if that speeds up the transfer.
+/// Encodes memory pages as a migration message, compressing the data if that speeds up the
+/// transfer.
 pub(crate) fn encode(pages: Pages, choice: &mut AdaptiveCompression) -> MigratePages {
     let data = pages.data.clone();
     let message = pack(pages, choice);
@@ -72,8 +77,8 @@ pub(super) fn pack(pages: Pages, choice: &mut AdaptiveCompression) -> MigratePag
     }
 }
 
-/// Compresses data if that speeds up the transfer. Short data is left uncompressed, because it would be a
-/// poor sample of compression performance.
+/// Compresses data if that speeds up the transfer. Short data is left uncompressed, because it
+/// would be a poor sample of compression performance.
 pub(super) fn maybe_compress(data: Bytes, choice: &mut AdaptiveCompression) -> (Coding, Bytes) {
     if data.len() < COMPRESS_BYTES_MIN {
         return (Coding::Unspecified, data);
@@ -120,13 +125,15 @@ pub(super) fn unpack(message: &MigratePages) -> Result<Pages, CodingError> {
 pub(crate) fn decompress(coding: i32, data: Bytes, most: usize) -> Result<Bytes, CodingError> {
     match Coding::try_from(coding) {
         Ok(Coding::Unspecified) => Ok(data),
-        Ok(Coding::Zstd) => Ok(zstd::bulk::decompress(&data, most).map_err(CodingError::Decompress)?.into()),
+        Ok(Coding::Zstd) => {
+            Ok(zstd::bulk::decompress(&data, most).map_err(CodingError::Decompress)?.into())
+        }
         Err(_) => Err(CodingError::Unknown(coding)),
     }
 }
 
-/// Converts address ranges to the form used in migration messages: runs of consecutive pages, each with a
-/// first page number and a count.
+/// Converts address ranges to the form used in migration messages: runs of consecutive pages, each
+/// with a first page number and a count.
 pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
     // A run's page count is 32 bits, which covers 16 TiB.
     let most = u64::from(u32::MAX);
@@ -141,13 +148,14 @@ pub(crate) fn runs(ranges: &Ranges) -> Vec<PageRun> {
     parts.collect()
 }
 
-/// Converts a migration message's page runs (first page number and count) to address ranges, checking that
-/// they are valid user-space addresses in ascending order.
+/// Converts a migration message's page runs (first page number and count) to address ranges,
+/// checking that they are valid user-space addresses in ascending order.
 pub(crate) fn ranges(runs: &[PageRun]) -> Result<Ranges, CodingError> {
     let mut ranges = Ranges::new();
     let mut from = 0;
     for run in runs {
-        let end = run.first.checked_add(run.count.into()).filter(|end| *end <= ADDRESS_MAX / PAGE_BYTES);
+        let end =
+            run.first.checked_add(run.count.into()).filter(|end| *end <= ADDRESS_MAX / PAGE_BYTES);
         let end = end.filter(|end| run.first >= from && run.first < *end);
         let end = end.ok_or(CodingError::Address { first: run.first, count: run.count })?;
         ranges.insert(Span { start: run.first * PAGE_BYTES, end: end * PAGE_BYTES });
@@ -169,8 +177,9 @@ fn checksum(process: u32, runs: &[PageRun], data: &[u8]) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::Duration;
+
+    use super::*;
 
     fn sample(fill: impl Fn(usize) -> u8) -> Pages {
         let spans = [Span::new(0x1000, 0x3000), Span::new(0x7fff_ffff_e000, 0x7fff_ffff_f000)];
@@ -206,7 +215,9 @@ mod tests {
     fn incompressible_data_is_sent_raw() {
         let mut state = 1_u64;
         let noise: Vec<u8> = std::iter::repeat_with(|| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            state = state
+                .wrapping_mul(6_364_136_223_846_793_005)
+                .wrapping_add(1_442_695_040_888_963_407);
             state.to_be_bytes()[0]
         })
         .take(3 * 4096)
@@ -216,7 +227,8 @@ mod tests {
 
     #[track_caller]
     fn check(corrupt: impl FnOnce(&mut MigratePages), expected: &str) {
-        let mut message = encode(sample(|i| i.to_le_bytes()[0]), &mut AdaptiveCompression::default());
+        let mut message =
+            encode(sample(|i| i.to_le_bytes()[0]), &mut AdaptiveCompression::default());
         corrupt(&mut message);
         let error = decode(message).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
@@ -225,7 +237,10 @@ mod tests {
     #[test]
     fn corrupt_or_forged_message_is_rejected() {
         check(|m| m.data = m.data.slice(1..), "got 12287 bytes, expected 12288");
-        check(|m| m.data = m.data.iter().map(|byte| byte ^ 4).collect::<Vec<_>>().into(), "checksum");
+        check(
+            |m| m.data = m.data.iter().map(|byte| byte ^ 4).collect::<Vec<_>>().into(),
+            "checksum",
+        );
         check(|m| m.runs[0].first = 9, "checksum");
         check(|m| m.process = 8, "checksum");
         check(|m| m.coding = 9, "(9)");
@@ -247,7 +262,8 @@ mod tests {
 
     #[test]
     fn page_runs_round_trip() {
-        let some: Ranges = [Span::new(0x1000, 0x2000), Span::new(0x4000, 0x1_0000)].into_iter().collect();
+        let some: Ranges =
+            [Span::new(0x1000, 0x2000), Span::new(0x4000, 0x1_0000)].into_iter().collect();
         assert_eq!(ranges(&runs(&some)).unwrap(), some);
         // More pages than fit in one run's count.
         let whole: Ranges = [Span::new(0, ADDRESS_MAX)].into_iter().collect();

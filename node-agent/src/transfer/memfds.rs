@@ -1,13 +1,18 @@
 //! Converts the announcement of a pre-copied memfd or deleted file to and from its message.
 
-use dray_migration::pages::{MemfdKind, MemfdOrigin};
-use dray_proto::internal::MigrateMemfd;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
+use dray_migration::pages::{MemfdKind, MemfdOrigin};
+use dray_proto::internal::MigrateMemfd;
+
 pub(crate) fn announce_memfd(process: u32, origin: &MemfdOrigin) -> MigrateMemfd {
-    let message =
-        MigrateMemfd { process, device: origin.device, inode: origin.inode, ..MigrateMemfd::default() };
+    let message = MigrateMemfd {
+        process,
+        device: origin.device,
+        inode: origin.inode,
+        ..MigrateMemfd::default()
+    };
     match origin.kind.clone() {
         MemfdKind::Memory { name, huge_page_bytes } => {
             MigrateMemfd { name: name.into(), huge_page_bytes, ..message }

@@ -1,9 +1,9 @@
 //! The outbox of a migration's source: the ordered queue for all data sent to the target node.
 
-use super::archive::Archive;
-use super::coding::{self, Pages};
-use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, PRE_RESTORE_ARCHIVE, STREAM_QUEUE_CAPACITY};
-use crate::transfer::clock::micros;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use dray_agent_core::compression::AdaptiveCompression;
@@ -13,13 +13,15 @@ use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{MigrateChunk, MigrateEnd, MigrateRequest, MigrateRound};
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+
+use super::archive::Archive;
+use super::coding::{self, Pages};
+use super::{ArchiveWriter, ENCODER_QUEUE_CAPACITY, PRE_RESTORE_ARCHIVE, STREAM_QUEUE_CAPACITY};
+use crate::transfer::clock::micros;
 
 /// Minimum number of bytes sent for one measurement of the bandwidth to a migration's target.
 pub(super) const SAMPLE_BYTES: u64 = 4 << 20;
@@ -28,7 +30,8 @@ pub(super) const SAMPLE_BYTES: u64 = 4 << 20;
 #[derive(Debug)]
 pub(crate) enum OutboxItem {
     Pages(Pages),
-    /// A chunk of an archive (a named byte stream, such as a file tree). `last` marks the final chunk.
+    /// A chunk of an archive (a named byte stream, such as a file tree). `last` marks the final
+    /// chunk.
     Chunk {
         archive: String,
         data: Bytes,
@@ -49,23 +52,25 @@ impl OutboxItem {
     /// Returns the item's uncompressed payload size in bytes.
     fn content_bytes(&self) -> u64 {
         match self {
-            OutboxItem::Pages(Pages { data, .. }) | OutboxItem::Chunk { data, .. } => data.len() as u64,
+            OutboxItem::Pages(Pages { data, .. }) | OutboxItem::Chunk { data, .. } => {
+                data.len() as u64
+            }
             OutboxItem::Control(_) | OutboxItem::End => 0,
         }
     }
 }
 
-/// The send queue of a migration's source, into which multiple threads put data for the target node. Cheap to
-/// clone.
+/// The send queue of a migration's source, into which multiple threads put data for the target
+/// node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct Outbox {
     items: mpsc::Sender<OutboxItem>,
-    /// Send queues of the additional parallel connections to the migration's target, which carry only memory
-    /// pages.
+    /// Send queues of the additional parallel connections to the migration's target, which carry
+    /// only memory pages.
     memory_streams: Arc<Mutex<Vec<mpsc::Sender<OutboxItem>>>>,
-    /// Whether all memory pages must use the main connection until the pre-copy round ends. Set once a
-    /// process has exited or been replaced, so that its new pages can't overtake the instruction to discard
-    /// the old ones.
+    /// Whether all memory pages must use the main connection until the pre-copy round ends. Set
+    /// once a process has exited or been replaced, so that its new pages can't overtake the
+    /// instruction to discard the old ones.
     in_order: Arc<AtomicBool>,
     sent: Arc<Counters>,
     pacer: Pacer,
@@ -73,7 +78,8 @@ pub(crate) struct Outbox {
     runtime: Handle,
 }
 
-/// Bytes handed to the connections to a migration's target, by payload type (memory, files or CRIU images).
+/// Bytes handed to the connections to a migration's target, by payload type (memory, files or CRIU
+/// images).
 #[derive(Debug, Default)]
 struct Counters {
     memory: AtomicU64,
@@ -86,8 +92,8 @@ struct Counters {
 }
 
 impl Outbox {
-    /// Creates a migration's send queue and its outgoing message stream, which starts with `first`. After
-    /// `cancel` fires, the queue rejects new items. Must be called on the async runtime.
+    /// Creates a migration's send queue and its outgoing message stream, which starts with `first`.
+    /// After `cancel` fires, the queue rejects new items. Must be called on the async runtime.
     pub(crate) fn new(
         first: MigrateRequest,
         pacer: Pacer,
@@ -108,8 +114,8 @@ impl Outbox {
         (outbox, stream)
     }
 
-    /// Creates the queue and message stream for an additional connection that carries memory pages in
-    /// parallel. It stays unused until [`Outbox::add_memory_stream`] is called.
+    /// Creates the queue and message stream for an additional connection that carries memory pages
+    /// in parallel. It stays unused until [`Outbox::add_memory_stream`] is called.
     pub(crate) fn new_memory_stream(
         &self,
         first: MigrateRequest,
@@ -122,22 +128,23 @@ impl Outbox {
         self.memory_streams.lock().push(stream);
     }
 
-    /// Stops using the parallel connections, so that all data goes over the migration's main connection
-    /// again. The caller must first wait until the target node has stored everything sent on the parallel
-    /// ones.
+    /// Stops using the parallel connections, so that all data goes over the migration's main
+    /// connection again. The caller must first wait until the target node has stored everything
+    /// sent on the parallel ones.
     pub(crate) fn close_memory_streams(&self) {
         self.memory_streams.lock().clear();
     }
 
-    /// Starts a new pre-copy round, in which pages may use the parallel connections again. The migration's
-    /// target must have received all data of the previous round.
+    /// Starts a new pre-copy round, in which pages may use the parallel connections again. The
+    /// migration's target must have received all data of the previous round.
     pub(crate) fn begin_round(&self) {
         self.in_order.store(false, Ordering::Relaxed);
     }
 
-    /// Picks the connection to the migration's target that carries `item`. Memory pages go to the one whose
-    /// queue has the most free capacity. Their order doesn't matter, because within a pre-copy round no page
-    /// is sent twice, or both discarded and sent. All other items use the main connection.
+    /// Picks the connection to the migration's target that carries `item`. Memory pages go to the
+    /// one whose queue has the most free capacity. Their order doesn't matter, because within a
+    /// pre-copy round no page is sent twice, or both discarded and sent. All other items use the
+    /// main connection.
     fn queue_for(&self, item: &OutboxItem) -> mpsc::Sender<OutboxItem> {
         match item {
             OutboxItem::Pages(_) if !self.in_order.load(Ordering::Relaxed) => {
@@ -149,14 +156,15 @@ impl Outbox {
                 self.in_order.store(true, Ordering::Relaxed);
                 self.items.clone()
             }
-            OutboxItem::Pages(_) | OutboxItem::Chunk { .. } | OutboxItem::Control(_) | OutboxItem::End => {
-                self.items.clone()
-            }
+            OutboxItem::Pages(_)
+            | OutboxItem::Chunk { .. }
+            | OutboxItem::Control(_)
+            | OutboxItem::End => self.items.clone(),
         }
     }
 
-    /// Returns the bytes handed so far to the connections to the migration's target, by payload type (memory,
-    /// files or CRIU images).
+    /// Returns the bytes handed so far to the connections to the migration's target, by payload
+    /// type (memory, files or CRIU images).
     pub(crate) fn sent(&self) -> SentBytes {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SentBytes {
@@ -166,8 +174,8 @@ impl Outbox {
         }
     }
 
-    /// Returns the bytes of memory, files and CRIU images encoded for sending so far, measured before
-    /// compression.
+    /// Returns the bytes of memory, files and CRIU images encoded for sending so far, measured
+    /// before compression.
     pub(crate) fn content(&self) -> u64 {
         self.sent.content.load(Ordering::Relaxed)
     }
@@ -195,8 +203,8 @@ impl Outbox {
         }
     }
 
-    /// Waits for `work`, unless the transfer is canceled first. The stream isn't used after that, so
-    /// `work` need not be cancel-safe.
+    /// Waits for `work`, unless the transfer is canceled first. The stream isn't used after that,
+    /// so `work` need not be cancel-safe.
     pub(crate) fn block_on<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.runtime.block_on(self.cancel.run_until_cancelled(work)).context("transfer canceled")
     }
@@ -212,8 +220,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// Removes the migration's bandwidth limit, because the task is frozen or must be frozen immediately, and
-    /// a limit would only add delay.
+    /// Removes the migration's bandwidth limit, because the task is frozen or must be frozen
+    /// immediately, and a limit would only add delay.
     pub(crate) fn lift_limit(&self) {
         self.pacer.lifted.store(true, Ordering::Relaxed);
     }
@@ -229,15 +237,16 @@ impl Outbox {
         let _ = self.items.send(OutboxItem::Control(Message::Failure(reason))).await;
     }
 
-    /// Starts sending an archive (a named byte stream, such as a file tree) to the migration's target, and
-    /// returns its writer.
+    /// Starts sending an archive (a named byte stream, such as a file tree) to the migration's
+    /// target, and returns its writer.
     pub(crate) fn archive(&self, name: String) -> ArchiveWriter {
         ArchiveWriter::new(self.clone(), name)
     }
 }
 
-/// Spawns a thread that encodes queued data as migration messages. Returns its input queue and its message
-/// stream, which starts with `first`. Later messages are rate-limited by `pacer` and counted in `sent`.
+/// Spawns a thread that encodes queued data as migration messages. Returns its input queue and its
+/// message stream, which starts with `first`. Later messages are rate-limited by `pacer` and
+/// counted in `sent`.
 fn spawn_encoder(
     first: MigrateRequest,
     sent: Arc<Counters>,
@@ -249,8 +258,14 @@ fn spawn_encoder(
     let memory = choice.clone();
     let archives = choice;
     let counters = sent.clone();
-    let encoder =
-        Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
+    let encoder = Encoder {
+        messages,
+        counters,
+        bytes: 0,
+        memory,
+        archives,
+        window: BandwidthWindow::start(),
+    };
     tokio::task::spawn_blocking(move || encoder.run(queue));
     let paced = ReceiverStream::new(stream).then(move |message: MigrateRequest| {
         let wait = pacer.take(payload(&message));
@@ -271,7 +286,9 @@ impl Counters {
         let is_checkpoint = |archive: Archive| *archive.split().1 == Archive::Checkpoint;
         let counter = match &message.message {
             Some(Message::Pages(_)) => &self.memory,
-            Some(Message::Chunk(chunk)) if chunk.archive.parse().is_ok_and(is_checkpoint) => &self.checkpoint,
+            Some(Message::Chunk(chunk)) if chunk.archive.parse().is_ok_and(is_checkpoint) => {
+                &self.checkpoint
+            }
             Some(Message::Chunk(chunk)) if chunk.archive == PRE_RESTORE_ARCHIVE => &self.checkpoint,
             _ => &self.files,
         };
@@ -279,8 +296,8 @@ impl Counters {
     }
 }
 
-/// Compresses and encodes a migration's queued data into gRPC messages. Runs on a dedicated thread, which
-/// exits when its input queue or the gRPC stream is closed.
+/// Compresses and encodes a migration's queued data into gRPC messages. Runs on a dedicated thread,
+/// which exits when its input queue or the gRPC stream is closed.
 struct Encoder {
     messages: mpsc::Sender<MigrateRequest>,
     counters: Arc<Counters>,
@@ -316,8 +333,8 @@ impl Encoder {
         message
     }
 
-    /// Passes a message to the migration's gRPC stream. Time spent blocked on a full stream is time waiting
-    /// for the network, and feeds the bandwidth estimate.
+    /// Passes a message to the migration's gRPC stream. Time spent blocked on a full stream is time
+    /// waiting for the network, and feeds the bandwidth estimate.
     fn send(&mut self, message: MigrateRequest) -> Result<()> {
         let bytes = payload(&message);
         let waited = Instant::now();
@@ -344,9 +361,9 @@ impl BandwidthWindow {
         BandwidthWindow { began: Instant::now(), bytes: 0, waited: Duration::ZERO }
     }
 
-    /// Adds a sent message to the current bandwidth sample. Once the sample is large enough, returns its
-    /// bytes and duration. Returns `None` if less than half of that time was spent waiting for the network,
-    /// because the network was then not the bottleneck.
+    /// Adds a sent message to the current bandwidth sample. Once the sample is large enough,
+    /// returns its bytes and duration. Returns `None` if less than half of that time was spent
+    /// waiting for the network, because the network was then not the bottleneck.
     fn add(&mut self, bytes: u64, waited: Duration) -> Option<(u64, Duration)> {
         self.bytes += bytes;
         self.waited += waited;
@@ -361,8 +378,8 @@ impl BandwidthWindow {
     }
 }
 
-/// Returns a migration message's payload size in bytes. The migration's source and target both sum these and
-/// compare the totals at the end.
+/// Returns a migration message's payload size in bytes. The migration's source and target both sum
+/// these and compare the totals at the end.
 pub(crate) fn payload(message: &MigrateRequest) -> u64 {
     match &message.message {
         Some(Message::Pages(pages)) => pages.data.len() as u64,
@@ -371,8 +388,8 @@ pub(crate) fn payload(message: &MigrateRequest) -> u64 {
     }
 }
 
-/// Bandwidth limiter for one migration stream. Applies a per-stream limit and a limit shared by all of the
-/// node's outgoing migrations.
+/// Bandwidth limiter for one migration stream. Applies a per-stream limit and a limit shared by all
+/// of the node's outgoing migrations.
 #[derive(Debug, Clone)]
 pub(crate) struct Pacer {
     own: Arc<Mutex<RateLimiter>>,
@@ -382,15 +399,15 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    /// Creates the bandwidth limiter that all of the node's outgoing migrations share, with a limit in bytes
-    /// per second.
+    /// Creates the bandwidth limiter that all of the node's outgoing migrations share, with a limit
+    /// in bytes per second.
     pub(crate) fn for_node(limit: Option<u64>) -> Pacer {
         let pace = |limit| Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own: pace(None), node: pace(limit), lifted: Arc::default(), epoch: Instant::now() }
     }
 
-    /// Derives a bandwidth limiter for one migration stream, which shares the node's limit and adds its own,
-    /// in bytes per second.
+    /// Derives a bandwidth limiter for one migration stream, which shares the node's limit and adds
+    /// its own, in bytes per second.
     pub(crate) fn limited(&self, limit: Option<u64>) -> Pacer {
         let own = Arc::new(Mutex::new(RateLimiter::new(limit)));
         Pacer { own, lifted: Arc::default(), ..self.clone() }
@@ -409,11 +426,13 @@ impl Pacer {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::transfer::{ArchivePart, ArchiveReader, CHUNK_BYTES};
+    use std::io::{Read, Write};
+
     use dray_migration::Ranges;
     use dray_proto::internal::{MigrateDrop, MigrateForget};
-    use std::io::{Read, Write};
+
+    use super::*;
+    use crate::transfer::{ArchivePart, ArchiveReader, CHUNK_BYTES};
 
     #[tokio::test]
     async fn archives_are_chunked_and_counted() {
@@ -438,12 +457,17 @@ mod tests {
         let chunks: Vec<_> = messages[1..5]
             .iter()
             .map(|request| match &request.message {
-                Some(Message::Chunk(chunk)) => (chunk.archive.as_str(), chunk.data.len(), chunk.last),
+                Some(Message::Chunk(chunk)) => {
+                    (chunk.archive.as_str(), chunk.data.len(), chunk.last)
+                }
                 other => panic!("{other:?}"),
             })
             .collect();
         assert_eq!(messages[0], first);
-        assert_eq!(chunks, [("a", CHUNK_BYTES, false), ("a", 5, true), ("b", 3, true), ("c", 0, true)]);
+        assert_eq!(
+            chunks,
+            [("a", CHUNK_BYTES, false), ("a", 5, true), ("b", 3, true), ("c", 0, true)]
+        );
         let end = Some(Message::End(MigrateEnd { bytes: CHUNK_BYTES as u64 + 8 }));
         assert_eq!(messages[5].message, end);
         assert_eq!(counted.sent().total(), CHUNK_BYTES as u64 + 8);
@@ -457,8 +481,14 @@ mod tests {
         let memory = slow.clone();
         let archives = slow;
         let counters = Arc::new(Counters::default());
-        let mut encoder =
-            Encoder { messages, counters, bytes: 0, memory, archives, window: BandwidthWindow::start() };
+        let mut encoder = Encoder {
+            messages,
+            counters,
+            bytes: 0,
+            memory,
+            archives,
+            window: BandwidthWindow::start(),
+        };
         let files: Bytes = b"something that is written often ".repeat(CHUNK_BYTES / 32).into();
         let item = OutboxItem::Chunk { archive: "files".into(), data: files.clone(), last: true };
         let message = encoder.encode(item);
@@ -499,8 +529,13 @@ mod tests {
             process: 1,
             runs: Vec::new()
         }))));
-        assert!(!uses_parallel(&OutboxItem::Control(Message::Forget(MigrateForget { process: 1 }))));
-        assert!(!uses_parallel(&pages(1)), "pages must stay ordered after the process's Forget message");
+        assert!(!uses_parallel(&OutboxItem::Control(Message::Forget(MigrateForget {
+            process: 1
+        }))));
+        assert!(
+            !uses_parallel(&pages(1)),
+            "pages must stay ordered after the process's Forget message"
+        );
         outbox.begin_round();
         assert!(uses_parallel(&pages(1)));
         outbox.close_memory_streams();
@@ -525,8 +560,12 @@ mod tests {
         let pacer = node.limited(Some(1000));
         let other = node.limited(None);
         let first = MigrateRequest { message: Some(Message::Failure("first".into())) };
-        let (outbox, _messages) =
-            Outbox::new(first, pacer.clone(), AdaptiveCompression::default(), &CancellationToken::new());
+        let (outbox, _messages) = Outbox::new(
+            first,
+            pacer.clone(),
+            AdaptiveCompression::default(),
+            &CancellationToken::new(),
+        );
         assert!(pacer.take(10_000_000) + pacer.take(1) > Duration::from_secs(1));
         outbox.lift_limit();
         assert_eq!(pacer.take(10_000_000), Duration::ZERO);

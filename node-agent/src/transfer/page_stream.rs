@@ -1,5 +1,5 @@
-//! A plain TLS connection from the thread that reads a task's pages to the one that writes them into its
-//! copy. Each reuses one buffer, which stays in the CPU's cache. TLS is the only checksum.
+//! A plain TLS connection from the thread that reads a task's pages to the one that writes them
+//! into its copy. Each reuses one buffer, which stays in the CPU's cache. TLS is the only checksum.
 //!
 //! ```text
 //! stream = migration:u64 series*
@@ -35,7 +35,8 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const END_OF_SERIES: u32 = 0;
 
 pub(crate) struct PageStreamWriter {
-    /// `None` after a failure. The target then can't finish its series, and says why at the end of the round.
+    /// `None` after a failure. The target then can't finish its series, and says why at the end of
+    /// the round.
     connection: Option<Connection>,
     outbox: Outbox,
     compression: AdaptiveCompression,
@@ -58,14 +59,16 @@ impl PageStreamWriter {
     ) -> Result<Self> {
         let address = migration.peer_address.to_string();
         let connect = async {
-            let connecting = credentials.connect_page_stream(&address, Peer::Node(migration.peer.clone()));
+            let connecting =
+                credentials.connect_page_stream(&address, Peer::Node(migration.peer.clone()));
             let mut connection = timeout(STALL_TIMEOUT, connecting).await??;
             keep_alive(&connection)?;
             connection.write_u64(migration.migration.0).await?;
             connection.flush().await.map(|()| connection)
         };
-        let connection =
-            outbox.block_on(connect)?.with_context(|| format!("failed to connect to {}", migration.peer))?;
+        let connection = outbox
+            .block_on(connect)?
+            .with_context(|| format!("failed to connect to {}", migration.peer))?;
 
         Ok(Self {
             connection: Some(connection),
@@ -179,7 +182,9 @@ mod tests {
     fn stream() -> Vec<u8> {
         let mut stream = Vec::new();
         for link_rate in [None, Some(1)] {
-            stream.put(frame(pack(pages(), &mut AdaptiveCompression::with_link_rate(link_rate))).unwrap());
+            stream.put(
+                frame(pack(pages(), &mut AdaptiveCompression::with_link_rate(link_rate))).unwrap(),
+            );
         }
         stream.put_u32(END_OF_SERIES);
         stream

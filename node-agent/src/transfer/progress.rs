@@ -1,12 +1,14 @@
 //! Progress of running migrations, which the leader shows to users.
 
-use super::Outbox;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use dray_agent_core::rate::rate;
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+use super::Outbox;
 
 /// After this long, a round says more about the rate than those before it.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(2);
@@ -51,12 +53,16 @@ struct RoundStart {
 impl LiveProgress {
     /// Creates the progress record of an outgoing migration.
     pub(crate) fn sending(baseline: TransferStatus, outbox: &Outbox) -> LiveProgress {
-        let round =
-            RoundStart { outbox: outbox.clone(), content_bytes: outbox.content(), at: Instant::now() };
+        let round = RoundStart {
+            outbox: outbox.clone(),
+            content_bytes: outbox.content(),
+            at: Instant::now(),
+        };
         LiveProgress { baseline, round: Some(round) }
     }
 
-    /// Creates the progress record of a migration whose target is fetching the remaining memory by post-copy.
+    /// Creates the progress record of a migration whose target is fetching the remaining memory by
+    /// post-copy.
     pub(crate) fn fetching(remaining_bytes: u64) -> LiveProgress {
         LiveProgress {
             baseline: TransferStatus { remaining_bytes, ..TransferStatus::default() },
@@ -66,7 +72,9 @@ impl LiveProgress {
 
     /// Returns the migration's current progress.
     pub(crate) fn current(&self) -> TransferStatus {
-        let Some(RoundStart { outbox, content_bytes, at }) = &self.round else { return self.baseline };
+        let Some(RoundStart { outbox, content_bytes, at }) = &self.round else {
+            return self.baseline;
+        };
         let since = outbox.content() - content_bytes;
         let bandwidth_bytes_per_s = if at.elapsed() > RATE_WINDOW_MIN {
             rate(since, at.elapsed())

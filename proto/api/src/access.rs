@@ -1,10 +1,11 @@
 //! The right that each call requires. A call that the table doesn't list is refused.
 
-use dray_model::object::user::Role::{Admin, Metrics, Operator, Viewer};
-use dray_model::object::user::{Role, UserSpec};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::LazyLock;
+
+use dray_model::object::user::Role::{Admin, Metrics, Operator, Viewer};
+use dray_model::object::user::{Role, UserSpec};
 
 /// What a caller must have to make a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -15,7 +16,8 @@ pub enum Right {
     OwnToken,
     /// The role in any one namespace. For what all namespaces share, such as nodes and images.
     Shared(Role),
-    /// The role in the namespace of each object that the call names. Lists omit the other namespaces.
+    /// The role in the namespace of each object that the call names. Lists omit the other
+    /// namespaces.
     Namespace(Role),
     /// The role in the whole cluster.
     Cluster(Role),
@@ -24,54 +26,59 @@ pub enum Right {
 /// The right to scrape the schedulers and the nodes, and to discover targets.
 pub const METRICS: Right = Right::Cluster(Metrics);
 
-/// With this header, an admin's request has only an operator's rights. `clusterctl ui` adds it, so that its link
-/// can't obtain credentials that outlast it.
+/// With this header, an admin's request has only an operator's rights. `clusterctl ui` adds it, so
+/// that its link can't obtain credentials that outlast it.
 pub const WITHOUT_ADMIN_HEADER: &str = "dray-without-admin";
 
 /// Each right, and the calls that require it.
 const TABLE: &[(Right, &str)] = &[
     (Right::User, "GetIdentity"),
     (Right::OwnToken, "RenewToken"),
-    (Right::Shared(Metrics), "GetCluster GetBalancer GetNode ListNodes WatchNodes WaitNode ListNodeUsage"),
+    (
+        Right::Shared(Metrics),
+        "GetCluster GetBalancer GetNode ListNodes WatchNodes WaitNode ListNodeUsage",
+    ),
     (Right::Namespace(Metrics), "Stats ListTaskUsage GetUsageHistory"),
     (Right::Shared(Viewer), "GetImage ListImages WatchImages InspectImage"),
     (
         Right::Namespace(Viewer),
-        "GetWorkload ListWorkloads WatchWorkloads WaitWorkload GetTask ListTasks WatchTasks WaitTask \
-         GetMigration ListMigrations WatchMigrations WaitMigration \
-         GetCheckpoint ListCheckpoints WatchCheckpoints WaitCheckpoint GetVolume ListVolumes WatchVolumes \
-         GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule \
-         GetIngress ListIngresses WatchIngresses WaitIngress \
-         GetSecret ListSecrets WatchSecrets GetConfig ListConfigs WatchConfigs \
-         GetNamespace ListNamespaces WatchNamespaces GetEvent ListEvents WatchEvents Logs Top Diff Explain",
+        "GetWorkload ListWorkloads WatchWorkloads WaitWorkload GetTask ListTasks WatchTasks \
+         WaitTask GetMigration ListMigrations WatchMigrations WaitMigration GetCheckpoint \
+         ListCheckpoints WatchCheckpoints WaitCheckpoint GetVolume ListVolumes WatchVolumes \
+         GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule GetIngress \
+         ListIngresses WatchIngresses WaitIngress GetSecret ListSecrets WatchSecrets GetConfig \
+         ListConfigs WatchConfigs GetNamespace ListNamespaces WatchNamespaces GetEvent ListEvents \
+         WatchEvents Logs Top Diff Explain",
     ),
     (
         Right::Cluster(Viewer),
-        "ListConnections GetMaintenance GetIpPool ListIpPools WatchIpPools GetRegistry ListRegistries WatchRegistries",
+        "ListConnections GetMaintenance GetIpPool ListIpPools WatchIpPools GetRegistry \
+         ListRegistries WatchRegistries",
     ),
     (
         Right::Namespace(Operator),
-        "Apply ApplyWorkload DeleteWorkload ScaleWorkload RestartWorkload UndoWorkload PauseRollout PauseTask \
-         CreateMigration CreateMigrationGroup PreflightMigration CancelMigration \
-         CreateCheckpoint DeleteCheckpoint RestoreCheckpoint ExportCheckpoint \
-         DeleteVolume AttachVolume MoveVolume FailoverVolumes ExportVolume \
-         PutSecret RevealSecret DeleteSecret PutConfig RevealConfig DeleteConfig \
-         Exec Attach Forward CopyOut CopyIn",
+        "Apply ApplyWorkload DeleteWorkload ScaleWorkload RestartWorkload UndoWorkload \
+         PauseRollout PauseTask CreateMigration CreateMigrationGroup PreflightMigration \
+         CancelMigration CreateCheckpoint DeleteCheckpoint RestoreCheckpoint ExportCheckpoint \
+         DeleteVolume AttachVolume MoveVolume FailoverVolumes ExportVolume PutSecret RevealSecret \
+         DeleteSecret PutConfig RevealConfig DeleteConfig Exec Attach Forward CopyOut CopyIn",
     ),
     (
         Right::Cluster(Operator),
-        "PutNamespace DeleteNamespace PutBackupSchedule DeleteBackupSchedule \
-         PullImage PushImage SearchImages TagImage ExportImage ImportImage DeleteImage Commit \
-         CordonNode UncordonNode DrainNode TaintNode ConfigureBalancer Rebalance PauseMaintenance CancelMaintenance",
+        "PutNamespace DeleteNamespace PutBackupSchedule DeleteBackupSchedule PullImage PushImage \
+         SearchImages TagImage ExportImage ImportImage DeleteImage Commit CordonNode UncordonNode \
+         DrainNode TaintNode ConfigureBalancer Rebalance PauseMaintenance CancelMaintenance",
     ),
-    // An imported checkpoint or volume is parsed by CRIU or the kernel as root. A registry's settings decide where
-    // its password is sent.
+    // An imported checkpoint or volume is parsed by CRIU or the kernel as root. A registry's
+    // settings decide where its password is sent.
     (
         Right::Cluster(Admin),
-        "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode MarkNodeOff PutIpPool DeleteIpPool \
-         BootstrapCluster AddScheduler RemoveScheduler CreateBackup RestoreCluster RecoverCluster ResumeCluster \
-         StartMaintenance ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken DeleteToken ExportAuditLog \
-         CreateJoinToken GetJoinTokens DeleteJoinToken ApproveNode RevokeNode GetClusterKey RotateClusterKey",
+        "ImportCheckpoint ImportVolume LoginRegistry LogoutRegistry LabelNode DeleteNode \
+         MarkNodeOff PutIpPool DeleteIpPool BootstrapCluster AddScheduler RemoveScheduler \
+         CreateBackup RestoreCluster RecoverCluster ResumeCluster StartMaintenance \
+         ResumeMaintenance GetUser ListUsers WatchUsers PutUser DeleteUser CreateToken \
+         DeleteToken ExportAuditLog CreateJoinToken GetJoinTokens DeleteJoinToken ApproveNode \
+         RevokeNode GetClusterKey RotateClusterKey",
     ),
 ];
 
@@ -132,13 +139,15 @@ mod tests {
     #[test]
     fn every_call_is_listed_once() {
         let mut listed: Vec<_> = calls().map(|(call, _)| call.to_owned()).collect();
-        let mut all: Vec<_> = descriptor::calls(&POOL).iter().map(|call| call.name().to_owned()).collect();
+        let mut all: Vec<_> =
+            descriptor::calls(&POOL).iter().map(|call| call.name().to_owned()).collect();
         listed.sort();
         all.sort();
         assert_eq!(listed, all);
     }
 
-    /// The schedulers' test checks that the table is enforced. This one guards against a slip in the table.
+    /// The schedulers' test checks that the table is enforced. This one guards against a slip in
+    /// the table.
     #[test]
     fn only_operators_change_anything() {
         for route in crate::route::routes(&POOL) {

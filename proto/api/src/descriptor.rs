@@ -1,16 +1,19 @@
-//! The descriptors of the public API, and what Dray's options say about them (`dray/v1/options.proto`).
+//! The descriptors of the public API, and what Dray's options say about them
+//! (`dray/v1/options.proto`).
+
+use std::sync::LazyLock;
 
 use prost_reflect::{
     DescriptorPool, DynamicMessage, EnumValueDescriptor, FieldDescriptor, MessageDescriptor,
     MethodDescriptor, Value,
 };
-use std::sync::LazyLock;
 
 pub(crate) const TIMESTAMP: &str = "google.protobuf.Timestamp";
 pub(crate) const DURATION: &str = "google.protobuf.Duration";
 pub(crate) const STRING_LIST: &str = "dray.v1.StringList";
 
-pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| decode(dray_proto::DESCRIPTORS));
+pub(crate) static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| decode(dray_proto::DESCRIPTORS));
 
 pub(crate) fn decode(descriptors: &[u8]) -> DescriptorPool {
     DescriptorPool::decode(descriptors).expect("the build script compiled these descriptors")
@@ -18,7 +21,8 @@ pub(crate) fn decode(descriptors: &[u8]) -> DescriptorPool {
 
 /// Returns the descriptor of a message of the public API.
 pub(crate) fn of<M: prost::Name>() -> MessageDescriptor {
-    POOL.get_message_by_name(&M::full_name()).expect("only messages of the public API have a JSON form")
+    POOL.get_message_by_name(&M::full_name())
+        .expect("only messages of the public API have a JSON form")
 }
 
 /// Returns the public calls, ordered by service.
@@ -37,9 +41,9 @@ pub(crate) fn is_required(field: &FieldDescriptor) -> bool {
 
 /// Returns the field that is the HTTP body of a message, if it has one.
 pub(crate) fn body_of(message: &MessageDescriptor) -> Option<FieldDescriptor> {
-    message
-        .fields()
-        .find(|field| option(&field.options(), "body").is_some_and(|value| value == Value::Bool(true)))
+    message.fields().find(|field| {
+        option(&field.options(), "body").is_some_and(|value| value == Value::Bool(true))
+    })
 }
 
 /// Returns a call's routes, such as `GET /v1/tasks/{name}`.
@@ -63,7 +67,8 @@ pub(crate) fn value_name(value: &EnumValueDescriptor) -> String {
     value.name().split('_').skip(prefix_words).enumerate().map(word).collect()
 }
 
-/// Returns the JSON names of an enum's values, without the one for zero, which means that the field isn't set.
+/// Returns the JSON names of an enum's values, without the one for zero, which means that the field
+/// isn't set.
 pub(crate) fn value_names(of: &prost_reflect::EnumDescriptor) -> Vec<(String, i32)> {
     of.values()
         .filter(|value| value.number() != 0)

@@ -2,9 +2,11 @@
 //!
 //! It differs from protobuf's standard JSON where that is awkward to write by hand:
 //!
-//! - Enum values have no prefix and are in camelCase: `onFailure`. They may be written in any letter case.
+//! - Enum values have no prefix and are in camelCase: `onFailure`. They may be written in any
+//!   letter case.
 //! - 64-bit integers are numbers.
-//! - A duration is printed in seconds (`90s`, `0.25s`), but may be written with any unit (`1m 30s`, `250ms`).
+//! - A duration is printed in seconds (`90s`, `0.25s`), but may be written with any unit (`1m 30s`,
+//!   `250ms`).
 //! - An object starts with `apiVersion` and `kind`.
 //! - Numbers, booleans, lists and maps are always printed, except in the parts of a manifest.
 
@@ -12,20 +14,22 @@ mod hints;
 mod read;
 mod suggest;
 
-pub use read::read;
-pub(crate) use read::unknown_value;
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
 
-use crate::API_VERSION;
-use crate::descriptor::{self, DURATION, STRING_LIST, TIMESTAMP, is_object, value_name};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use dray_proto::time::WireTime;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, ReflectMessage, Value};
+pub use read::read;
+pub(crate) use read::unknown_value;
 use serde::ser::{Serialize, SerializeMap, Serializer};
-use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
 
-/// Returns the JSON name of a value of the enum with this full name, or an empty string if there is none.
+use crate::API_VERSION;
+use crate::descriptor::{self, DURATION, STRING_LIST, TIMESTAMP, is_object, value_name};
+
+/// Returns the JSON name of a value of the enum with this full name, or an empty string if there is
+/// none.
 pub fn enum_value(of: &str, number: i32) -> String {
     let value = descriptor::POOL.get_enum_by_name(of).and_then(|of| of.get_value(number));
     value.as_ref().map(value_name).unwrap_or_default()
@@ -40,11 +44,13 @@ pub struct Json {
 
 impl Json {
     pub fn of<M: prost::Name>(message: &M) -> Json {
-        let decoded = DynamicMessage::decode(descriptor::of::<M>(), message.encode_to_vec().as_slice());
+        let decoded =
+            DynamicMessage::decode(descriptor::of::<M>(), message.encode_to_vec().as_slice());
         decoded.expect("a message matches its own descriptor").into()
     }
 
-    /// Prints durations with the units that people write, such as `10m` instead of `600s`. For YAML.
+    /// Prints durations with the units that people write, such as `10m` instead of `600s`. For
+    /// YAML.
     #[must_use]
     pub fn for_people(self) -> Json {
         Json { is_for_people: true, ..self }
@@ -84,11 +90,14 @@ impl Serialize for Typed<'_> {
             Value::String(text) => text.serialize(to),
             Value::Bytes(bytes) => BASE64.encode(bytes).serialize(to),
             Value::EnumNumber(number) => {
-                let known = self.field.kind().as_enum().and_then(|values| values.get_value(*number));
+                let known =
+                    self.field.kind().as_enum().and_then(|values| values.get_value(*number));
                 known.map_or_else(|| "unknown".into(), |value| value_name(&value)).serialize(to)
             }
             Value::Message(message) => write_message(message, self.is_for_people, to),
-            Value::List(items) => to.collect_seq(items.iter().map(|value| Typed { value, ..*self })),
+            Value::List(items) => {
+                to.collect_seq(items.iter().map(|value| Typed { value, ..*self }))
+            }
             Value::Map(entries) => {
                 let sorted: BTreeMap<_, _> =
                     entries.iter().map(|(key, value)| (key.as_str(), value)).collect();
@@ -110,12 +119,15 @@ fn write_message<S: Serializer>(
     let of = message.descriptor();
     match of.full_name() {
         TIMESTAMP => return rfc3339(micros(message)).serialize(to),
-        DURATION if is_for_people => return to.collect_str(&humantime::format_duration(duration(message))),
+        DURATION if is_for_people => {
+            return to.collect_str(&humantime::format_duration(duration(message)));
+        }
         DURATION => return to.collect_str(&format_args!("{}s", micros(message) as f64 / 1e6)),
         _ => {}
     }
     if let Some(field) = of.fields().next().filter(|_| of.full_name() == STRING_LIST) {
-        return Typed { value: &message.get_field(&field), field: &field, is_for_people }.serialize(to);
+        return Typed { value: &message.get_field(&field), field: &field, is_for_people }
+            .serialize(to);
     }
     let is_in_manifest = of.parent_file().name() == "dray/v1/manifest.proto";
     let mut map = to.serialize_map(None)?;
@@ -123,17 +135,21 @@ fn write_message<S: Serializer>(
         map.serialize_entry("apiVersion", API_VERSION)?;
         map.serialize_entry("kind", of.name())?;
     }
-    for field in
-        of.fields().filter(|field| message.has_field(field) || (!is_in_manifest && shows_default(field)))
+    for field in of
+        .fields()
+        .filter(|field| message.has_field(field) || (!is_in_manifest && shows_default(field)))
     {
         let value = message.get_field(&field);
-        map.serialize_entry(field.json_name(), &Typed { value: &value, field: &field, is_for_people })?;
+        map.serialize_entry(
+            field.json_name(),
+            &Typed { value: &value, field: &field, is_for_people },
+        )?;
     }
     map.end()
 }
 
-/// Whether a field is printed even if it is zero or empty. The values of secrets are the exception among maps:
-/// an empty `data` would suggest that there are none.
+/// Whether a field is printed even if it is zero or empty. The values of secrets are the exception
+/// among maps: an empty `data` would suggest that there are none.
 fn shows_default(field: &FieldDescriptor) -> bool {
     let is_text = matches!(field.kind(), Kind::String | Kind::Bytes | Kind::Enum(_));
     let is_secret_values = field.is_map() && field.name().ends_with("data");
@@ -142,7 +158,8 @@ fn shows_default(field: &FieldDescriptor) -> bool {
 
 /// Reads a `Timestamp` or a `Duration`, which have the same fields.
 fn micros(message: &DynamicMessage) -> u64 {
-    let seconds = message.get_field_by_number(1).and_then(|value| value.as_i64()).unwrap_or_default();
+    let seconds =
+        message.get_field_by_number(1).and_then(|value| value.as_i64()).unwrap_or_default();
     let nanos = message.get_field_by_number(2).and_then(|value| value.as_i32()).unwrap_or_default();
     Some(prost_types::Duration { seconds, nanos }).us()
 }

@@ -1,4 +1,5 @@
-//! The forms in which users see Dray's API. All of them derive from `proto/dray/v1`, so they can't disagree.
+//! The forms in which users see Dray's API. All of them derive from `proto/dray/v1`, so they can't
+//! disagree.
 //!
 //! ```text
 //! YAML, JSON, query string -> tree -> json::read -> message -> spec::read -> model
@@ -7,7 +8,8 @@
 //!
 //! - [`manifest`] parses and validates manifests.
 //! - [`object`] has what all kinds of objects share, and [`wait`] evaluates their conditions.
-//! - [`route`] maps HTTP requests to calls, and [`access`] maps calls to the rights that they require.
+//! - [`route`] maps HTTP requests to calls, and [`access`] maps calls to the rights that they
+//!   require.
 //! - The tests of `schema` generate the OpenAPI file, the JSON Schema and the reference.
 //!
 //! This crate does no I/O.

@@ -1,8 +1,7 @@
 //! Parses and validates manifests, for `clusterctl` and for the schedulers alike.
 
-use crate::json::{self, unknown_value};
-use crate::tree::{self, Node, Position, Problem};
-use crate::{Object, descriptor, spec};
+use std::collections::BTreeMap;
+
 use dray_model::ids::is_label;
 use dray_model::image::normalized;
 use dray_model::namespace;
@@ -12,9 +11,11 @@ use dray_model::spec::{Labels, WorkloadSpec};
 use dray_model::validate::{Violation, schedule_violations, secret_violations, violations};
 use dray_proto::convert::ValidationError;
 use dray_proto::v1 as wire;
-use std::collections::BTreeMap;
-
 pub use wire::document::Object as Definition;
+
+use crate::json::{self, unknown_value};
+use crate::tree::{self, Node, Position, Problem};
+use crate::{Object, descriptor, spec};
 
 /// Maximum size of a text with manifests, in bytes.
 pub const TEXT_BYTES_MAX: usize = 4 << 20;
@@ -22,7 +23,8 @@ pub const TEXT_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of documents that are applied together.
 pub const DOCUMENTS_MAX: usize = 1000;
 
-/// Defines what depends on the list of kinds that a manifest can have. Those after `;` are declarative objects.
+/// Defines what depends on the list of kinds that a manifest can have. Those after `;` are
+/// declarative objects.
 macro_rules! kinds {
     ($($own:ident),+; $($object:ident),+) => {
         kinds!($($own),+, $($object),+);
@@ -41,7 +43,8 @@ macro_rules! kinds {
             $(if kind.eq_ignore_ascii_case(stringify!($kind)) {
                 return read(tree).map(Definition::$kind);
             })+
-            // A document of another kind is most likely a workload from Kubernetes, whose fields have hints.
+            // A document of another kind is most likely a workload from Kubernetes, whose fields
+            // have hints.
             read(tree).map(Definition::Workload)
         }
 
@@ -88,13 +91,18 @@ pub enum Checked {
     Object(Box<ObjectDefinition>),
 }
 
-/// Parses and validates the non-empty YAML or JSON documents of a text, in order. A syntax error is the only item.
+/// Parses and validates the non-empty YAML or JSON documents of a text, in order. A syntax error is
+/// the only item.
 pub fn parse(text: &str) -> Vec<Result<Document, Vec<Problem>>> {
     // Some editors start a file with a byte order mark.
     match tree::parse(text.strip_prefix('\u{feff}').unwrap_or(text)) {
         Ok(trees) if trees.len() > DOCUMENTS_MAX => {
             let text = format!("more than {DOCUMENTS_MAX} documents; apply them in several parts");
-            vec![Err(vec![Problem { position: trees[DOCUMENTS_MAX].position, field: String::new(), text }])]
+            vec![Err(vec![Problem {
+                position: trees[DOCUMENTS_MAX].position,
+                field: String::new(),
+                text,
+            }])]
         }
         Ok(trees) => trees.into_iter().map(document).collect(),
         Err(problem) => vec![Err(vec![problem])],
@@ -110,33 +118,41 @@ impl Document {
 
 fn document(mut tree: Node) -> Result<Document, Vec<Problem>> {
     let mut problems = check_header(&mut tree);
-    let definition = match read_definition(tree.get("kind").and_then(Node::text).unwrap_or_default(), &tree) {
-        Ok(definition) if problems.is_empty() => definition,
-        read => {
-            problems.extend(read.err().unwrap_or_default());
-            return Err(problems);
-        }
+    let definition =
+        match read_definition(tree.get("kind").and_then(Node::text).unwrap_or_default(), &tree) {
+            Ok(definition) if problems.is_empty() => definition,
+            read => {
+                problems.extend(read.err().unwrap_or_default());
+                return Err(problems);
+            }
+        };
+    let locate = |Violation { field, problem }| Problem {
+        position: tree.position_of(&field),
+        field,
+        text: problem,
     };
-    let locate =
-        |Violation { field, problem }| Problem { position: tree.position_of(&field), field, text: problem };
     check(definition.clone())
         .map_err(|invalid| invalid.violations.into_iter().map(locate).collect::<Vec<_>>())?;
     Ok(Document { definition, tree })
 }
 
-/// Checks that a document has an `apiVersion` and a known `kind`. Removes an unknown one, so that it is reported once.
+/// Checks that a document has an `apiVersion` and a known `kind`. Removes an unknown one, so that
+/// it is reported once.
 fn check_header(tree: &mut Node) -> Vec<Problem> {
     let position = tree.position;
     let tree::Value::Map(entries) = &mut tree.value else { return Vec::new() };
-    let missing =
-        ["apiVersion", "kind"].into_iter().filter(|key| entries.iter().all(|(name, _)| name != key));
+    let missing = ["apiVersion", "kind"]
+        .into_iter()
+        .filter(|key| entries.iter().all(|(name, _)| name != key));
     let mut problems: Vec<Problem> = missing
         .map(|key| Problem { position, field: key.into(), text: "missing required field".into() })
         .collect();
     let is_known = |node: &Node| {
         KINDS.iter().any(|kind| node.text().is_some_and(|text| text.eq_ignore_ascii_case(kind)))
     };
-    for (field, node) in entries.extract_if(.., |(key, node)| key == "kind" && !is_known(node)).take(1) {
+    for (field, node) in
+        entries.extract_if(.., |(key, node)| key == "kind" && !is_known(node)).take(1)
+    {
         let text = unknown_value(&field, node.text().unwrap_or_default(), KINDS);
         problems.push(Problem { position: node.position, field, text });
     }
@@ -149,14 +165,19 @@ fn read<M: prost::Name + Default>(tree: &Node) -> Result<M, Vec<Problem>> {
         .expect("a message matches its own descriptor"))
 }
 
-/// Puts a definition into a namespace, and gives it its full name. If `namespace` is `None`, the definition's own
-/// applies.
+/// Puts a definition into a namespace, and gives it its full name. If `namespace` is `None`, the
+/// definition's own applies.
 ///
 /// # Errors
 /// Fails if a namespace's name is invalid, or if they disagree.
-pub fn qualify(definition: &mut Definition, namespace: Option<&str>) -> Result<(), ValidationError> {
-    let is_cluster_wide =
-        matches!(definition, Definition::Namespace(_) | Definition::User(_) | Definition::IpPool(_));
+pub fn qualify(
+    definition: &mut Definition,
+    namespace: Option<&str>,
+) -> Result<(), ValidationError> {
+    let is_cluster_wide = matches!(
+        definition,
+        Definition::Namespace(_) | Definition::User(_) | Definition::IpPool(_)
+    );
     let wire::Metadata { name, namespace: own, .. } = metadata_mut(definition);
     let refuse = |problem: String| Err(ValidationError::field("metadata.namespace", problem));
     if is_cluster_wide {
@@ -179,7 +200,8 @@ pub fn qualify(definition: &mut Definition, namespace: Option<&str>) -> Result<(
     }
     if !is_label(&first) {
         let field = if in_name.is_some() { "metadata.name" } else { "metadata.namespace" };
-        let problem = format!("invalid namespace {first:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+        let problem =
+            format!("invalid namespace {first:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
         return Err(ValidationError::field(field, problem));
     }
     *name = namespace::qualify(name, &first);
@@ -214,15 +236,19 @@ fn check_object(definition: Definition) -> Result<ObjectDefinition, ValidationEr
     if violations.is_empty() { Ok(object) } else { Err(ValidationError { violations }) }
 }
 
-/// Validates a workload that has its full name, normalizes its image references, and fills in its defaults.
+/// Validates a workload that has its full name, normalizes its image references, and fills in its
+/// defaults.
 ///
 /// # Errors
 /// Returns a violation for each invalid field.
 pub fn check_workload(workload: wire::Workload) -> Result<CheckedWorkload, ValidationError> {
     let wire::Metadata { name, labels, .. } = workload.metadata.unwrap_or_default();
-    let spec = spec::read(workload.spec.ok_or_else(|| ValidationError::field("spec", "is required"))?)?;
+    let spec =
+        spec::read(workload.spec.ok_or_else(|| ValidationError::field("spec", "is required"))?)?;
     let mut spec = spec.in_namespace(namespace::of(&name));
-    for container in spec.template.containers.iter_mut().filter(|container| container.name.is_empty()) {
+    for container in
+        spec.template.containers.iter_mut().filter(|container| container.name.is_empty())
+    {
         container.name = namespace::short(&name);
     }
     let violations = [violations(&name, &labels, &spec), schedule_violations(&spec)].concat();
@@ -232,7 +258,9 @@ pub fn check_workload(workload: wire::Workload) -> Result<CheckedWorkload, Valid
     for container in &mut spec.template.containers {
         container.image = normalized(&container.image);
     }
-    let name = name.parse().map_err(|error| ValidationError::field("metadata.name", format!("{error}")))?;
+    let name = name
+        .parse()
+        .map_err(|error| ValidationError::field("metadata.name", format!("{error}")))?;
     Ok(CheckedWorkload { name, labels, spec: spec.with_defaults() })
 }
 
@@ -249,10 +277,14 @@ fn check_secret(
             format!("a {kind} can't have labels; remove them"),
         ));
     }
-    let mut entries: SecretEntries = text.into_iter().map(|(key, value)| (key, value.into())).collect();
+    let mut entries: SecretEntries =
+        text.into_iter().map(|(key, value)| (key, value.into())).collect();
     for (key, value) in binary {
         if entries.insert(key.clone(), value.into()).is_some() {
-            return Err(ValidationError::field(format!("binaryData.{key}"), "key is also set in `data`"));
+            return Err(ValidationError::field(
+                format!("binaryData.{key}"),
+                "key is also set in `data`",
+            ));
         }
     }
     let id = SecretId { kind, name };

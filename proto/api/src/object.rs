@@ -1,8 +1,9 @@
 //! What all kinds of objects have in common.
 
+use std::collections::BTreeMap;
+
 use dray_proto::time::WireTime;
 use dray_proto::v1 as wire;
-use std::collections::BTreeMap;
 
 static NO_METADATA: wire::Metadata = wire::Metadata {
     name: String::new(),

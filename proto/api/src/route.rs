@@ -1,22 +1,26 @@
-//! The REST routes, which the `(http)` and `(body)` options define, and the messages that HTTP requests stand for.
+//! The REST routes, which the `(http)` and `(body)` options define, and the messages that HTTP
+//! requests stand for.
 //!
-//! A request's fields come from the path, the query string and the body. In the query string, a nested field is
-//! `size.rows=24`, a map's entry is `labels.KEY=VALUE`, a list repeats its name, and `follow` means `follow=true`.
+//! A request's fields come from the path, the query string and the body. In the query string, a
+//! nested field is `size.rows=24`, a map's entry is `labels.KEY=VALUE`, a list repeats its name,
+//! and `follow` means `follow=true`.
 //!
-//! The routes of what is in a namespace may have the prefix `/v1/namespaces/NAME` instead of `/v1`. It qualifies
-//! the name in the path, restricts a list or a watch, and is the namespace of applied manifests.
+//! The routes of what is in a namespace may have the prefix `/v1/namespaces/NAME` instead of `/v1`.
+//! It qualifies the name in the path, restricts a list or a watch, and is the namespace of applied
+//! manifests.
 
 mod request;
 
-pub use request::read_message;
+use std::sync::LazyLock;
 
-use crate::descriptor::{self, DURATION, POOL, TIMESTAMP, body_of};
 use prost_reflect::bytes::Bytes;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor,
     ReflectMessage, Value,
 };
-use std::sync::LazyLock;
+pub use request::read_message;
+
+use crate::descriptor::{self, DURATION, POOL, TIMESTAMP, body_of};
 
 /// The field that holds the first message of a client's stream.
 const START: &str = "start";
@@ -37,7 +41,8 @@ pub struct Route {
     /// The path's template, such as `/v1/images/{name*}:pull`.
     pub path: String,
     pub call: MethodDescriptor,
-    /// The message that the path, the query string and the body fill: the request, or its `start` if the client streams.
+    /// The message that the path, the query string and the body fill: the request, or its `start`
+    /// if the client streams.
     pub message: MessageDescriptor,
     pub parameter: Option<Parameter>,
     pub input: Input,
@@ -70,7 +75,8 @@ pub enum Input {
     WebSocket,
 }
 
-/// What the body of a successful response is, unless the request's `Accept` header asks for another form.
+/// What the body of a successful response is, unless the request's `Accept` header asks for another
+/// form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Output {
     /// One message as JSON.
@@ -102,7 +108,9 @@ pub enum Mismatch {
 /// Returns the routes of all calls, ordered by service.
 pub fn routes(pool: &DescriptorPool) -> Vec<Route> {
     let of_call = |call: MethodDescriptor| {
-        descriptor::routes_of(&call).into_iter().map(move |option| Route::new(&option, call.clone()))
+        descriptor::routes_of(&call)
+            .into_iter()
+            .map(move |option| Route::new(&option, call.clone()))
     };
     descriptor::calls(pool).into_iter().flat_map(of_call).collect()
 }
@@ -115,7 +123,10 @@ pub fn find(verb: &str, path: &str) -> Result<(&'static Route, Captures), Mismat
     if prefix.is_some() && !route.is_namespaced() {
         return Err(Mismatch::Path);
     }
-    Ok((route, Captures { namespace: prefix.map(|(name, _)| name.into()), parameter: parameter.into() }))
+    Ok((
+        route,
+        Captures { namespace: prefix.map(|(name, _)| name.into()), parameter: parameter.into() },
+    ))
 }
 
 /// Whether a call with this name exists, and its client sends one message.
@@ -123,13 +134,16 @@ pub fn has_single_request(call: &str) -> bool {
     ROUTES.iter().any(|route| route.call.name() == call && !route.call.is_client_streaming())
 }
 
-/// A custom method wins over a name that ends like one, so the image `app:export` is written `app%3Aexport`.
+/// A custom method wins over a name that ends like one, so the image `app:export` is written
+/// `app%3Aexport`.
 fn find_unprefixed<'p>(verb: &str, path: &'p str) -> Result<(&'static Route, &'p str), Mismatch> {
-    let mut found: Vec<_> = ROUTES.iter().filter_map(|route| Some((route, route.capture(path)?))).collect();
+    let mut found: Vec<_> =
+        ROUTES.iter().filter_map(|route| Some((route, route.capture(path)?))).collect();
     let shortest = found.iter().map(|(_, value)| value.len()).min().ok_or(Mismatch::Path)?;
     found.retain(|(_, value)| value.len() == shortest);
     let served = found.iter().copied().find(|(route, _)| route.verb == verb);
-    served.ok_or_else(|| Mismatch::Verb(found.iter().map(|(route, _)| route.verb.as_str()).collect()))
+    served
+        .ok_or_else(|| Mismatch::Verb(found.iter().map(|(route, _)| route.verb.as_str()).collect()))
 }
 
 /// Returns the bytes in a message's `(body)` field, or `None` if it is another kind of message.
@@ -172,7 +186,8 @@ impl Route {
         Route { verb: verb.into(), path: path.into(), call, message, parameter, input, output }
     }
 
-    /// Returns the fields that the query string can set, with their names there, such as `after.position`.
+    /// Returns the fields that the query string can set, with their names there, such as
+    /// `after.position`.
     pub fn query_fields(&self) -> Vec<(String, FieldDescriptor)> {
         let fields = self.message.fields().filter(|field| Some(field) != self.body_field());
         let is_in_path =
@@ -217,10 +232,15 @@ impl Route {
     }
 
     fn body_field(&self) -> Option<&FieldDescriptor> {
-        if let Input::Message(field) | Input::Text(field) = &self.input { Some(field) } else { None }
+        if let Input::Message(field) | Input::Text(field) = &self.input {
+            Some(field)
+        } else {
+            None
+        }
     }
 
-    /// Returns the parameter's value if a path matches the template. It is empty if there is no parameter.
+    /// Returns the parameter's value if a path matches the template. It is empty if there is no
+    /// parameter.
     fn capture<'p>(&self, path: &'p str) -> Option<&'p str> {
         let Some((prefix, name, suffix)) = split(&self.path) else {
             return (self.path == path).then_some("");
@@ -250,9 +270,11 @@ fn leaves(field: FieldDescriptor) -> Vec<(String, FieldDescriptor)> {
     match nested(&field) {
         None => vec![(name, field)],
         Some(_) if field.is_list() => Vec::new(),
-        Some(of) => {
-            of.fields().flat_map(leaves).map(|(rest, leaf)| (format!("{name}.{rest}"), leaf)).collect()
-        }
+        Some(of) => of
+            .fields()
+            .flat_map(leaves)
+            .map(|(rest, leaf)| (format!("{name}.{rest}"), leaf))
+            .collect(),
     }
 }
 
@@ -263,7 +285,9 @@ fn json_path(of: &MessageDescriptor, path: &str) -> String {
         return path.into();
     };
     match (nested(&field), rest.split_once('.')) {
-        (Some(of), Some((index, rest))) => format!("{}{index}.{}", field.json_name(), json_path(&of, rest)),
+        (Some(of), Some((index, rest))) => {
+            format!("{}{index}.{}", field.json_name(), json_path(&of, rest))
+        }
         _ => format!("{}{rest}", field.json_name()),
     }
 }
@@ -278,16 +302,23 @@ mod tests {
             assert!(ROUTES.iter().any(|route| route.call == call), "{} has no route", call.name());
         }
         for route in ROUTES.iter() {
-            let path = split(&route.path).map_or(route.path.clone(), |(a, _, b)| format!("{a}x{b}"));
+            let path =
+                split(&route.path).map_or(route.path.clone(), |(a, _, b)| format!("{a}x{b}"));
             assert_eq!(find(&route.verb, &path).unwrap().0.call, route.call);
-            let fields: Vec<_> = route.message.fields().flat_map(leaves).map(|(name, _)| name).collect();
-            assert!(route.parameter.iter().all(|parameter| fields.contains(&parameter.field)), "{path}");
+            let fields: Vec<_> =
+                route.message.fields().flat_map(leaves).map(|(name, _)| name).collect();
+            assert!(
+                route.parameter.iter().all(|parameter| fields.contains(&parameter.field)),
+                "{path}"
+            );
         }
     }
 
     #[test]
     fn paths_match() {
-        let check = |verb, path| find_unprefixed(verb, path).map(|(route, value)| (route.call.name(), value));
+        let check = |verb, path| {
+            find_unprefixed(verb, path).map(|(route, value)| (route.call.name(), value))
+        };
         assert_eq!(check("GET", "/v1/images/a/b:1.2"), Ok(("GetImage", "a/b:1.2")));
         assert_eq!(check("GET", "/v1/images/a/b:1.2:export"), Ok(("ExportImage", "a/b:1.2")));
         assert_eq!(check("GET", "/v1/images/b%3Aexport"), Ok(("GetImage", "b%3Aexport")));
@@ -332,7 +363,10 @@ mod tests {
     #[test]
     fn field_names_become_camel_case_but_keys_do_not() {
         let check = |verb, path, field| find(verb, path).unwrap().0.json_path(field);
-        assert_eq!(check("PUT", "/v1/secrets/x", "secret.binary_data.a_b"), "secret.binaryData.a_b");
+        assert_eq!(
+            check("PUT", "/v1/secrets/x", "secret.binary_data.a_b"),
+            "secret.binaryData.a_b"
+        );
         assert_eq!(check("GET", "/v1/tasks/x:exec", "start.working_dir"), "workingDir");
     }
 }

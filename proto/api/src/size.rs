@@ -1,10 +1,13 @@
-//! Measures an encoded message without decoding it. Two bytes on the wire can be a kilobyte in memory.
+//! Measures an encoded message without decoding it. Two bytes on the wire can be a kilobyte in
+//! memory.
 
-use crate::descriptor;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::MessageDescriptor;
 
-/// Counts the messages inside an encoded `M`, apart from the entries of maps. Returns `None` if it is malformed.
+use crate::descriptor;
+
+/// Counts the messages inside an encoded `M`, apart from the entries of maps. Returns `None` if it
+/// is malformed.
 pub fn nested_messages<M: prost::Name>(bytes: &[u8]) -> Option<usize> {
     count(&descriptor::of::<M>(), bytes)
 }
@@ -28,10 +31,11 @@ fn count(of: &MessageDescriptor, mut bytes: &[u8]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::Object;
     use dray_proto::v1::{ApplyRequest, Document, Workload, document};
     use prost::Message;
+
+    use super::*;
+    use crate::Object;
 
     #[test]
     fn counts_messages_but_not_strings() {

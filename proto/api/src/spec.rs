@@ -1,7 +1,7 @@
 //! Converts between the model's workload spec and the API's, which is the manifest's.
 //!
-//! Most structs have the same fields in both. `structs!` lists those fields once, with their defaults, for both
-//! directions; the compiler reports a field that is missing from the list.
+//! Most structs have the same fields in both. `structs!` lists those fields once, with their
+//! defaults, for both directions; the compiler reports a field that is missing from the list.
 
 mod field;
 mod irregular;
@@ -54,7 +54,9 @@ pub fn read_object<T: Message<Wire: Default>>(spec: Option<T::Wire>) -> Result<T
 ///
 /// # Errors
 /// Returns a violation for each value that can't be converted.
-pub fn read_overrides(policy: wire::MigrationPolicy) -> Result<MigrationOverrides, ValidationError> {
+pub fn read_overrides(
+    policy: wire::MigrationPolicy,
+) -> Result<MigrationOverrides, ValidationError> {
     Path::run("policy", |at| {
         Some(MigrationOverrides {
             mode: at.read("mode", policy.mode),

@@ -1,8 +1,9 @@
-//! The tree that YAML, JSON and query strings are parsed into. Scalars stay text until a field's type is known,
-//! so `mode: 0440` and `value: 1.10` keep their spelling.
+//! The tree that YAML, JSON and query strings are parsed into. Scalars stay text until a field's
+//! type is known, so `mode: 0440` and `value: 1.10` keep their spelling.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum size of the trees of one text, in bytes, counting every expansion of a YAML alias.
 const TREE_BYTES_MAX: usize = 16 << 20;
@@ -102,8 +103,9 @@ pub fn parse(text: &str) -> Result<Vec<Node>, Problem> {
     let position = |marker: &Marker| Position { line: marker.line(), column: marker.col() + 1 };
     let mut builder = Builder::default();
     for event in Parser::new_from_str(text) {
-        let (event, span) = event
-            .map_err(|error| syntax(position(error.marker()), format!("invalid YAML: {}", error.info())))?;
+        let (event, span) = event.map_err(|error| {
+            syntax(position(error.marker()), format!("invalid YAML: {}", error.info()))
+        })?;
         builder.handle_event(&event, position(&span.start))?;
     }
     builder.documents.retain(|document| !matches!(document.value, Value::Missing | Value::Null));
@@ -176,7 +178,8 @@ impl Builder {
     }
 
     fn close(&mut self) -> Result<(), Problem> {
-        let Some(PartialNode { mut node, children, anchor, bytes_before, depth }) = self.open.pop() else {
+        let Some(PartialNode { mut node, children, anchor, bytes_before, depth }) = self.open.pop()
+        else {
             return Ok(());
         };
         match &mut node.value {
@@ -210,8 +213,8 @@ fn scalar(text: &str, style: ScalarStyle) -> Value {
     }
 }
 
-/// Pairs up a mapping's alternating keys and values. Its own keys override those that `<<` merges in. Duplicate
-/// keys are kept, so that the reader can report them with their path.
+/// Pairs up a mapping's alternating keys and values. Its own keys override those that `<<` merges
+/// in. Duplicate keys are kept, so that the reader can report them with their path.
 fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>, Problem> {
     let mut entries = Vec::new();
     let mut inherited = Vec::new();
@@ -219,7 +222,9 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>, Problem> {
     while let (Some(key), Some(value)) = (children.next(), children.next()) {
         match key.value {
             Value::Scalar(name) if name == "<<" => inherited.extend(merged(value)?),
-            Value::Scalar(name) => entries.push((name, Node { key_position: key.position, ..value })),
+            Value::Scalar(name) => {
+                entries.push((name, Node { key_position: key.position, ..value }))
+            }
             _ => return Err(syntax(key.position, "a key must be a single, non-empty value")),
         }
     }
@@ -233,7 +238,9 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>, Problem> {
 fn merged(node: Node) -> Result<Vec<(String, Node)>, Problem> {
     match node.value {
         Value::Map(entries) => Ok(entries),
-        Value::List(maps) => Ok(maps.into_iter().map(merged).collect::<Result<Vec<_>, _>>()?.concat()),
+        Value::List(maps) => {
+            Ok(maps.into_iter().map(merged).collect::<Result<Vec<_>, _>>()?.concat())
+        }
         _ => Err(syntax(node.position, "`<<` takes a mapping or a list of mappings")),
     }
 }

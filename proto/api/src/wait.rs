@@ -1,12 +1,15 @@
-//! Decides from an object whether to keep waiting. The schedulers' `Wait` calls and `clusterctl` decide alike.
+//! Decides from an object whether to keep waiting. The schedulers' `Wait` calls and `clusterctl`
+//! decide alike.
+
+use dray_proto::v1 as wire;
 
 use crate::Object;
-use dray_proto::v1 as wire;
 
 /// The condition that a workload, task, node or checkpoint is usually awaited for.
 pub const READY: &str = "Ready";
 
-/// The reason of a workload's `Ready` condition while all tasks are ready, but haven't been for long.
+/// The reason of a workload's `Ready` condition while all tasks are ready, but haven't been for
+/// long.
 pub const STABILIZING: &str = "Stabilizing";
 
 /// Whether a wait is over. Each variant has a message for people.
@@ -32,12 +35,13 @@ impl From<&wire::Condition> for Verdict {
 /// Returns the workload's latest revision that isn't an automatic rollback.
 pub fn last_release(workload: &wire::Workload) -> u64 {
     let Some(status) = &workload.status else { return 0 };
-    let applied = status.revisions.iter().rfind(|known| known.origin() != wire::RevisionOrigin::Rollback);
+    let applied =
+        status.revisions.iter().rfind(|known| known.origin() != wire::RevisionOrigin::Rollback);
     applied.map_or(status.revision, |known| known.number)
 }
 
-/// Decides whether one revision of a workload is ready. Unlike the condition `Ready`, this fails once another
-/// revision has replaced it.
+/// Decides whether one revision of a workload is ready. Unlike the condition `Ready`, this fails
+/// once another revision has replaced it.
 pub fn release(workload: &wire::Workload, revision: u64) -> Verdict {
     let (Some(status), Some(ready)) = (&workload.status, workload.condition(READY)) else {
         return Verdict::Pending("has no status yet".into());
@@ -58,7 +62,9 @@ pub fn release(workload: &wire::Workload, revision: u64) -> Verdict {
         .and_then(|known| known.failure.as_ref());
     match (run.map(|run| &run.failure), failure) {
         (Some(None), _) => Verdict::Met(format!("run {revision} succeeded")),
-        (Some(Some(failure)), _) => Verdict::Failed(format!("run {revision} failed\n{}", describe(failure))),
+        (Some(Some(failure)), _) => {
+            Verdict::Failed(format!("run {revision} failed\n{}", describe(failure)))
+        }
         (None, Some(failure)) => Verdict::Failed(format!(
             "revision {revision} failed; replaced by revision {current}\n{}",
             describe(failure)
@@ -77,13 +83,17 @@ pub fn describe(failure: &wire::TaskFailure) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use wire::RevisionOrigin::{Apply, Rollback};
+
+    use super::*;
 
     #[test]
     fn rolled_back_release_is_a_failure() {
-        let failure =
-            wire::TaskFailure { task: "web-0".into(), reason: "exited".into(), last_logs: "oops".into() };
+        let failure = wire::TaskFailure {
+            task: "web-0".into(),
+            reason: "exited".into(),
+            last_logs: "oops".into(),
+        };
         let revision = |number, origin: wire::RevisionOrigin, failure| wire::Revision {
             number,
             origin: origin.into(),
@@ -97,14 +107,20 @@ mod tests {
                 revision(2, Apply, Some(failure)),
                 revision(3, Rollback, None),
             ],
-            conditions: vec![wire::Condition { r#type: READY.into(), status: true, ..Default::default() }],
+            conditions: vec![wire::Condition {
+                r#type: READY.into(),
+                status: true,
+                ..Default::default()
+            }],
             ..Default::default()
         };
         let workload = wire::Workload { status: Some(status), ..Default::default() };
         assert_eq!(last_release(&workload), 2);
         let failed = "revision 2 failed; replaced by revision 3\ntask/web-0: exited\n  | oops";
         assert_eq!(release(&workload, 2), Verdict::Failed(failed.into()));
-        assert!(matches!(release(&workload, 1), Verdict::Failed(why) if why.contains("superseded")));
+        assert!(
+            matches!(release(&workload, 1), Verdict::Failed(why) if why.contains("superseded"))
+        );
         assert!(matches!(release(&workload, 3), Verdict::Met(_)));
         assert!(matches!(release(&workload, 4), Verdict::Pending(_)));
     }

@@ -1,15 +1,16 @@
-//! The cluster's flat address range, and the MAC address and UID range that are derived from a task's IP.
-//! Both are the same on every node, so they survive a migration.
+//! The cluster's flat address range, and the MAC address and UID range that are derived from a
+//! task's IP. Both are the same on every node, so they survive a migration.
 
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
 
 /// Size of each container's UID range.
 pub const ID_RANGE: u32 = 1 << 16;
 
-/// The cluster's address range: an IPv4 network of 16 to 65,536 addresses. The upper bound exists because
-/// each address also gets its own range of 65,536 host UIDs, and UIDs have 32 bits.
+/// The cluster's address range: an IPv4 network of 16 to 65,536 addresses. The upper bound exists
+/// because each address also gets its own range of 65,536 host UIDs, and UIDs have 32 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "ipnet::Ipv4Net", into = "ipnet::Ipv4Net")]
 pub struct ClusterCidr(ipnet::Ipv4Net);
@@ -22,7 +23,11 @@ pub struct CidrError(ipnet::Ipv4Net);
 impl TryFrom<ipnet::Ipv4Net> for ClusterCidr {
     type Error = CidrError;
     fn try_from(net: ipnet::Ipv4Net) -> Result<Self, CidrError> {
-        if (16..=28).contains(&net.prefix_len()) { Ok(Self(net.trunc())) } else { Err(CidrError(net)) }
+        if (16..=28).contains(&net.prefix_len()) {
+            Ok(Self(net.trunc()))
+        } else {
+            Err(CidrError(net))
+        }
     }
 }
 
@@ -35,7 +40,8 @@ impl From<ClusterCidr> for ipnet::Ipv4Net {
 impl std::str::FromStr for ClusterCidr {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let net: ipnet::Ipv4Net = text.parse().map_err(|e| format!("invalid cluster CIDR {text:?}: {e}"))?;
+        let net: ipnet::Ipv4Net =
+            text.parse().map_err(|e| format!("invalid cluster CIDR {text:?}: {e}"))?;
         net.try_into().map_err(|e: CidrError| e.to_string())
     }
 }
@@ -52,8 +58,9 @@ impl ClusterCidr {
         self.0.prefix_len()
     }
 
-    /// The IP of the DNS server that every agent runs: the first host address, which is never assigned to a
-    /// task or a node. It is the same on every node, so it stays valid after a migration.
+    /// The IP of the DNS server that every agent runs: the first host address, which is never
+    /// assigned to a task or a node. It is the same on every node, so it stays valid after a
+    /// migration.
     pub fn resolver(self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.0.network()) + 1)
     }
@@ -72,14 +79,15 @@ impl ClusterCidr {
         (1 << (32 - u32::from(self.0.prefix_len()))) - 2
     }
 
-    /// The address at offset `index` in the cluster CIDR, if `index` is from 1 to [`ClusterCidr::hosts`].
+    /// The address at offset `index` in the cluster CIDR, if `index` is from 1 to
+    /// [`ClusterCidr::hosts`].
     pub fn host(self, index: u32) -> Option<Ipv4Addr> {
         let valid = (1..=self.hosts()).contains(&index);
         valid.then(|| Ipv4Addr::from(u32::from(self.0.network()) + index))
     }
 
-    /// The offset of `ip` from the start of the cluster CIDR, or `None` if it is not one of its host
-    /// addresses.
+    /// The offset of `ip` from the start of the cluster CIDR, or `None` if it is not one of its
+    /// host addresses.
     pub fn index(self, ip: Ipv4Addr) -> Option<u32> {
         let index = u32::from(ip).checked_sub(u32::from(self.0.network()))?;
         (1..=self.hosts()).contains(&index).then_some(index)

@@ -1,39 +1,45 @@
-//! Assignments, the desired state of one node, and the reports that the node sends back. An assignment is a
-//! pure function of the replicated state. It is sent in full first, then as diffs chained by generation.
+//! Assignments, the desired state of one node, and the reports that the node sends back. An
+//! assignment is a pure function of the replicated state. It is sent in full first, then as diffs
+//! chained by generation.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 
 use crate::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use crate::cluster::LogPosition;
 use crate::devices::DeviceRange;
 use crate::floating_ip::FloatingIp;
 use crate::ids::{CheckpointName, Epoch, InstanceId, MigrationId, NodeName, TaskId, WorkloadName};
-use crate::migration::{FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side};
+use crate::migration::{
+    FreezeTrigger, MigrationParams, MigrationPhase, MigrationStats, Milestone, Side,
+};
 use crate::node::NodeSettings;
 use crate::spec::{NetworkPolicy, NodeLossPolicy, Template};
 use crate::task::{ContainerStatus, DesiredState, Exit, TaskPhase, TransferPhase};
 use crate::volume::VolumeDir;
 use crate::workload::WorkloadSettings;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 
 /// The complete desired state of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
     /// The assignment's version. Increases with every change that affects the node.
     pub generation: u64,
-    /// The Raft log position that the assignment was computed from. `None` on a node that has never joined a
-    /// cluster.
+    /// The Raft log position that the assignment was computed from. `None` on a node that has never
+    /// joined a cluster.
     pub position: Option<LogPosition>,
     /// The tasks that the node owns. Nothing else gives a node the right to run a task.
     pub tasks: BTreeMap<TaskId, TaskAssignment>,
     /// The unfinished migrations in which this node is the source or the target.
     pub migrations: BTreeMap<MigrationId, MigrationAssignment>,
-    /// Maps a task's IP to the underlay IP of the node that runs it. Lists only tasks that are migrating to
-    /// or from this node and currently belong to another; all other tasks are looked up on demand.
+    /// Maps a task's IP to the underlay IP of the node that runs it. Lists only tasks that are
+    /// migrating to or from this node and currently belong to another; all other tasks are looked
+    /// up on demand.
     pub routes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// The witness nodes. While there is no leader, this node queries them before it renews the leases that
-    /// let its tasks keep running.
+    /// The witness nodes. While there is no leader, this node queries them before it renews the
+    /// leases that let its tasks keep running.
     pub peers: BTreeMap<NodeName, PeerNode>,
     /// Container images that the node must store or delete, by reference.
     pub images: BTreeMap<String, ImageAssignment>,
@@ -43,9 +49,11 @@ pub struct Assignment {
     pub volumes: BTreeMap<VolumeDir, VolumeAction>,
     /// The addresses of the cluster's schedulers.
     pub schedulers: BTreeSet<SocketAddr>,
-    /// The workloads of `tasks` and `migrations`. The agent only keeps them, for a cluster that has lost its log.
+    /// The workloads of `tasks` and `migrations`. The agent only keeps them, for a cluster that has
+    /// lost its log.
     pub workloads: BTreeMap<WorkloadName, Arc<WorkloadSettings>>,
-    /// Kept like `workloads`. `None` in the placeholder of a node that has had no assignment since it booted.
+    /// Kept like `workloads`. `None` in the placeholder of a node that has had no assignment since
+    /// it booted.
     pub node: Option<NodeSettings>,
 }
 
@@ -53,8 +61,8 @@ pub struct Assignment {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskAssignment {
     pub task: TaskId,
-    /// The task's fencing epoch (fencing token), which changes whenever a node is given the right to run the
-    /// task.
+    /// The task's fencing epoch (fencing token), which changes whenever a node is given the right
+    /// to run the task.
     pub epoch: Epoch,
     /// The workload revision that the task's template belongs to.
     pub revision: u64,
@@ -68,24 +76,24 @@ pub struct TaskAssignment {
     /// Container images of all containers except the main one, by container name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secondary_images: BTreeMap<String, ImageAssignment>,
-    /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a lease: it
-    /// is frozen if its node can't renew the lease, so that two copies never run at once.
+    /// What happens to the task if its node is lost. A task that may restart elsewhere runs under a
+    /// lease: it is frozen if its node can't renew the lease, so that two copies never run at once.
     pub on_node_loss: NodeLossPolicy,
     /// The task's lease, if that is longer than the node's.
     pub lease_ms: u64,
     /// Restart count so far, so that the restart back-off survives a migration.
     pub restarts: u32,
-    /// The checkpoint to restore the container from, instead of starting it from its container image. Cleared
-    /// once the task has run.
+    /// The checkpoint to restore the container from, instead of starting it from its container
+    /// image. Cleared once the task has run.
     pub restore: Option<CheckpointName>,
-    /// All volumes of the task's slot (like a StatefulSet ordinal). Those that the task's template does not
-    /// mount also migrate with the task.
+    /// All volumes of the task's slot (like a StatefulSet ordinal). Those that the task's template
+    /// does not mount also migrate with the task.
     pub volumes: Vec<VolumeAssignment>,
-    /// Whether the task has terminated permanently. It is never restarted at this fencing epoch, whatever
-    /// remains of it on the node.
+    /// Whether the task has terminated permanently. It is never restarted at this fencing epoch,
+    /// whatever remains of it on the node.
     pub finished: bool,
-    /// Whether a user has paused the task. The pause doesn't survive a container restart: it applies only at
-    /// the restart count in `restarts`.
+    /// Whether a user has paused the task. The pause doesn't survive a container restart: it
+    /// applies only at the restart count in `restarts`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     pub network: NetworkPolicy,
@@ -109,8 +117,8 @@ pub struct VolumeAssignment {
     pub dir: VolumeDir,
     /// The desired size of the volume's file system.
     pub size_bytes: u64,
-    /// Whether the volume must already exist on the node. If it is missing, its data is lost, and the node
-    /// does not create an empty replacement.
+    /// Whether the volume must already exist on the node. If it is missing, its data is lost, and
+    /// the node does not create an empty replacement.
     pub used: bool,
 }
 
@@ -129,16 +137,17 @@ pub enum VolumeAction {
         replica_dir: VolumeDir,
         /// Interval between the volume snapshots sent to the replica, in milliseconds.
         interval_ms: u64,
-        /// Identifies the consistency group: all volumes of a task, which are sent together as one volume
-        /// snapshot.
+        /// Identifies the consistency group: all volumes of a task, which are sent together as one
+        /// volume snapshot.
         group: VolumeDir,
-        /// The volume's generation, a counter that is incremented before a task can write to an idle volume
-        /// again; see [`crate::volume::Volume`].
+        /// The volume's generation, a counter that is incremented before a task can write to an
+        /// idle volume again; see [`crate::volume::Volume`].
         generation: u64,
-        /// Whether the volume is idle: no task can write to it until the leader increments `generation`. One
-        /// more snapshot then brings its replica up to date.
+        /// Whether the volume is idle: no task can write to it until the leader increments
+        /// `generation`. One more snapshot then brings its replica up to date.
         idle: bool,
-        /// Set if no task has started with the volume. If it has no image yet, an empty one of this size is sent.
+        /// Set if no task has started with the volume. If it has no image yet, an empty one of this
+        /// size is sent.
         unused_size_bytes: Option<u64>,
     },
     /// Store a replica of the volume, and accept its changes.
@@ -166,8 +175,8 @@ impl VolumeAction {
     }
 }
 
-/// What a node reports about the replica of one volume. The reports for all volumes of a task are sent
-/// together.
+/// What a node reports about the replica of one volume. The reports for all volumes of a task are
+/// sent together.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaReport {
     /// The volume replica's directory.
@@ -180,10 +189,11 @@ pub struct ReplicaReport {
 pub enum ReplicationOutcome {
     /// The node that stores the volume replica has committed a new snapshot of the volume.
     Stored {
-        /// When the volume snapshot was taken, in Unix milliseconds; see [`crate::volume::VolumeReplica`].
+        /// When the volume snapshot was taken, in Unix milliseconds; see
+        /// [`crate::volume::VolumeReplica`].
         at_ms: u64,
-        /// Set if no task could write to the volume when the snapshot started: its generation at that time, a
-        /// counter that is incremented before a task can write to it again.
+        /// Set if no task could write to the volume when the snapshot started: its generation at
+        /// that time, a counter that is incremented before a task can write to it again.
         idle_generation: Option<u64>,
     },
     /// The volume's node failed to send a snapshot to the volume's replica.
@@ -200,7 +210,8 @@ pub struct MigrationAssignment {
     pub side: Side,
     /// The migration's phase, as recorded in the Raft log.
     pub phase: MigrationPhase,
-    /// The task as it will run on the migration's target. Its fencing epoch is one higher than on the source.
+    /// The task as it will run on the migration's target. Its fencing epoch is one higher than on
+    /// the source.
     pub task: TaskAssignment,
     /// The node on the other side of the migration.
     pub peer: NodeName,
@@ -213,7 +224,8 @@ pub struct MigrationAssignment {
     pub peer_lost: bool,
     /// When the leader aborts or forces the migration, in Unix milliseconds on the leader's clock.
     pub deadline_ms: Option<u64>,
-    /// Whether the balancer started the migration. It then gives way to `exec` commands and other transient blockers.
+    /// Whether the balancer started the migration. It then gives way to `exec` commands and other
+    /// transient blockers.
     #[serde(default)]
     pub is_optional: bool,
 }
@@ -272,8 +284,8 @@ pub enum CheckpointAction {
     Keep { file: CheckpointFile },
 }
 
-/// The changes from one assignment (a node's desired state) to the next. In each map, a `None` value means
-/// that the entry was removed.
+/// The changes from one assignment (a node's desired state) to the next. In each map, a `None`
+/// value means that the entry was removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AssignmentDiff {
     /// The generation (version) of the node's assignment that the diff applies to.
@@ -296,10 +308,12 @@ pub struct AssignmentDiff {
     pub node: Option<NodeSettings>,
 }
 
-/// A diff to a node's assignment (desired state) is based on a different generation (version) than the one
-/// that the node has.
+/// A diff to a node's assignment (desired state) is based on a different generation (version) than
+/// the one that the node has.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("assignment diff is based on generation {base}, but the current generation is {generation}")]
+#[error(
+    "assignment diff is based on generation {base}, but the current generation is {generation}"
+)]
 pub struct GenerationMismatch {
     /// The generation (version) of the node's assignment that the diff applies to.
     pub base: u64,
@@ -315,8 +329,10 @@ impl Assignment {
 
     /// Whether an undecided migration writes to `dir` on its target.
     pub fn migrates_into(&self, dir: &VolumeDir) -> bool {
-        let undecided =
-            self.migrations.values().filter(|migration| migration.phase < MigrationPhase::Committed);
+        let undecided = self
+            .migrations
+            .values()
+            .filter(|migration| migration.phase < MigrationPhase::Committed);
         undecided.flat_map(|migration| &migration.task.volumes).any(|volume| volume.dir == *dir)
     }
 
@@ -405,8 +421,8 @@ fn apply_map<K: Ord, V>(map: &mut BTreeMap<K, V>, diff: BTreeMap<K, Option<V>>) 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskReport {
     pub task: TaskId,
-    /// The task's fencing epoch that this report applies to. Reports for any but the current epoch are
-    /// ignored.
+    /// The task's fencing epoch that this report applies to. Reports for any but the current epoch
+    /// are ignored.
     pub epoch: Epoch,
     pub phase: TaskPhase,
     /// Human-readable reason why the task is not running or not ready.
@@ -491,8 +507,8 @@ pub struct CheckpointReport {
 /// A change in a checkpoint's state on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CheckpointEvent {
-    /// The checkpoint was taken, and its file is on this node's disk. A task that is to stop afterwards stays
-    /// frozen until the Raft log records this event.
+    /// The checkpoint was taken, and its file is on this node's disk. A task that is to stop
+    /// afterwards stays frozen until the Raft log records this event.
     Taken { file: CheckpointFile, stats: CheckpointStats },
     /// Taking the checkpoint failed. The task keeps running.
     Failed {

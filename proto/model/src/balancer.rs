@@ -1,23 +1,24 @@
-//! Settings of the balancer, which live-migrates tasks to even out the nodes' load, and the migration history
-//! that it keeps for each task.
+//! Settings of the balancer, which live-migrates tasks to even out the nodes' load, and the
+//! migration history that it keeps for each task.
 
-use chrono::{TimeZone, Timelike, Utc};
-use chrono_tz::Tz;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-/// Cluster-wide settings of the balancer, which live-migrates tasks to even out the nodes' load. Stored in
-/// the Raft log.
+use chrono::{TimeZone, Timelike, Utc};
+use chrono_tz::Tz;
+use serde::{Deserialize, Serialize};
+
+/// Cluster-wide settings of the balancer, which live-migrates tasks to even out the nodes' load.
+/// Stored in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BalancerSettings {
     pub mode: BalancerMode,
-    /// How aggressively the balancer migrates. Each step up halves the cost assigned to a migration. See
-    /// [`BalancerSettings::EAGERNESS`].
+    /// How aggressively the balancer migrates. Each step up halves the cost assigned to a
+    /// migration. See [`BalancerSettings::EAGERNESS`].
     pub eagerness: u32,
-    /// A daily period in which only memory shortage, violated placement rules and pending tasks trigger
-    /// migrations.
+    /// A daily period in which only memory shortage, violated placement rules and pending tasks
+    /// trigger migrations.
     pub quiet_hours: Option<QuietHours>,
 }
 
@@ -30,7 +31,11 @@ impl BalancerSettings {
 
 impl Default for BalancerSettings {
     fn default() -> Self {
-        BalancerSettings { mode: BalancerMode::Auto, eagerness: Self::DEFAULT_EAGERNESS, quiet_hours: None }
+        BalancerSettings {
+            mode: BalancerMode::Auto,
+            eagerness: Self::DEFAULT_EAGERNESS,
+            quiet_hours: None,
+        }
     }
 }
 
@@ -66,8 +71,8 @@ impl fmt::Display for BalancerMode {
 pub struct QuietHours {
     from_minute: u32,
     to_minute: u32,
-    /// The time zone. Stored by name, so that a scheduler with a different time zone database can still read
-    /// it from the Raft log.
+    /// The time zone. Stored by name, so that a scheduler with a different time zone database can
+    /// still read it from the Raft log.
     time_zone: String,
 }
 
@@ -75,8 +80,10 @@ impl QuietHours {
     /// Whether a time, in Unix milliseconds, falls within the daily quiet hours.
     pub fn contains(&self, unix_ms: u64) -> bool {
         let utc = i64::try_from(unix_ms).ok().and_then(|ms| Utc.timestamp_millis_opt(ms).single());
-        let local = utc.unwrap_or_default().with_timezone(&self.time_zone.parse().unwrap_or(Tz::UTC));
-        let since_start = |minute: u32| (minute + MINUTES_PER_DAY - self.from_minute) % MINUTES_PER_DAY;
+        let local =
+            utc.unwrap_or_default().with_timezone(&self.time_zone.parse().unwrap_or(Tz::UTC));
+        let since_start =
+            |minute: u32| (minute + MINUTES_PER_DAY - self.from_minute) % MINUTES_PER_DAY;
         since_start(local.hour() * 60 + local.minute()) < since_start(self.to_minute)
     }
 }
@@ -93,12 +100,14 @@ impl FromStr for QuietHours {
             let minute = minute.parse::<u32>().ok()?;
             (hour < 24 && minute < 60).then(|| hour * 60 + minute)
         };
-        let period = period.split_once('-').and_then(|(from, to)| Some((minute(from)?, minute(to)?)));
+        let period =
+            period.split_once('-').and_then(|(from, to)| Some((minute(from)?, minute(to)?)));
         let (from_minute, to_minute) = period
             .filter(|(from, to)| from != to)
             .ok_or("expected two different times of day as HH:MM-HH:MM, such as 09:00-17:00")?;
-        Tz::from_str(time_zone)
-            .map_err(|_| format!("unknown time zone {time_zone:?}: use a name such as Europe/Berlin"))?;
+        Tz::from_str(time_zone).map_err(|_| {
+            format!("unknown time zone {time_zone:?}: use a name such as Europe/Berlin")
+        })?;
         Ok(QuietHours { from_minute, to_minute, time_zone: time_zone.into() })
     }
 }
@@ -110,11 +119,12 @@ impl fmt::Display for QuietHours {
     }
 }
 
-/// A summary of a task's past migrations, from which the balancer computes the cost of the next one.
+/// A summary of a task's past migrations, from which the balancer computes the cost of the next
+/// one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationHistory {
-    /// The task's decaying count of recent migrations ([`MigrationHistory::recent`]) as of `at_ms`, in
-    /// thousandths.
+    /// The task's decaying count of recent migrations ([`MigrationHistory::recent`]) as of `at_ms`,
+    /// in thousandths.
     recent_millis: u64,
     /// When the last migration was requested or aborted, in Unix milliseconds.
     at_ms: u64,
@@ -130,18 +140,19 @@ pub struct MigrationHistory {
 }
 
 const HOUR_MS: u64 = 3_600_000;
-/// The balancer's back-off after a task's first failed migration. Each further failure quadruples it.
+/// The balancer's back-off after a task's first failed migration. Each further failure quadruples
+/// it.
 const FIRST_RETRY_MS: u64 = 120_000;
 /// Retry delay and attempt limit for a migration that would save a task from preemption.
 const URGENT_RETRY_MS: u64 = 20_000;
 const URGENT_ATTEMPTS: u32 = 3;
-/// Cap on the freeze time recorded for a task's migration. Without it, one bogus report would make the task
-/// look too costly for the balancer to ever migrate again.
+/// Cap on the freeze time recorded for a task's migration. Without it, one bogus report would make
+/// the task look too costly for the balancer to ever migrate again.
 const FREEZE_MAX_MS: u64 = 30_000;
 
 impl MigrationHistory {
-    /// The task's recent migration count, which decays with a half-life of one hour. Computed with integers,
-    /// so that all schedulers get the same result.
+    /// The task's recent migration count, which decays with a half-life of one hour. Computed with
+    /// integers, so that all schedulers get the same result.
     pub fn recent(&self, now_ms: u64) -> f32 {
         self.recent_millis(now_ms) as f32 / 1000.0
     }
@@ -152,16 +163,16 @@ impl MigrationHistory {
         halved - halved * (age_ms % HOUR_MS) / (2 * HOUR_MS)
     }
 
-    /// Remaining back-off after failed migrations, in milliseconds. The balancer skips the task until it
-    /// expires.
+    /// Remaining back-off after failed migrations, in milliseconds. The balancer skips the task
+    /// until it expires.
     pub fn backoff_ms(&self, now_ms: u64) -> u64 {
         let Some(repeats) = self.failures.checked_sub(1) else { return 0 };
         let pause_ms = (FIRST_RETRY_MS << (2 * repeats.min(5))).min(24 * HOUR_MS);
         self.at_ms.saturating_add(pause_ms).saturating_sub(now_ms)
     }
 
-    /// The earliest time, in Unix milliseconds, to try migrating a task that would otherwise be preempted.
-    /// `None` if too many attempts have failed.
+    /// The earliest time, in Unix milliseconds, to try migrating a task that would otherwise be
+    /// preempted. `None` if too many attempts have failed.
     pub fn urgent_retry_ms(&self) -> Option<u64> {
         let at_ms = if self.failures == 0 { 0 } else { self.at_ms.saturating_add(URGENT_RETRY_MS) };
         (self.failures < URGENT_ATTEMPTS).then_some(at_ms)
@@ -208,7 +219,11 @@ mod tests {
             ("09:00-17:00 Asia/Tokyo", 1, true),
             ("09:00-17:00 Asia/Tokyo", 9, false),
         ] {
-            assert_eq!(text.parse::<QuietHours>().unwrap().contains(utc_hour * HOUR_MS), is_quiet, "{text}");
+            assert_eq!(
+                text.parse::<QuietHours>().unwrap().contains(utc_hour * HOUR_MS),
+                is_quiet,
+                "{text}"
+            );
         }
         for bad in ["", "9-17", "09:00-09:00", "24:00-01:00", "09:00-17:00 Mars"] {
             assert!(bad.parse::<QuietHours>().is_err(), "{bad}");
@@ -220,7 +235,10 @@ mod tests {
         let mut record = MigrationHistory::default();
         record.record_request(0);
         record.record_request(0);
-        assert_eq!([0, 1, 2, 100].map(|hours| record.recent(hours * HOUR_MS)), [2.0, 1.0, 0.5, 0.0]);
+        assert_eq!(
+            [0, 1, 2, 100].map(|hours| record.recent(hours * HOUR_MS)),
+            [2.0, 1.0, 0.5, 0.0]
+        );
         let backoffs = [(); 7].map(|()| {
             record.record_failure(0);
             record.backoff_ms(0) / 60_000

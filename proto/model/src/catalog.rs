@@ -1,13 +1,15 @@
 //! The service catalog that every node has: the names, ready tasks and ports of all workloads.
 
-use crate::ids::WorkloadName;
-use crate::spec::{Port, SessionAffinity};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// The service catalog: the addresses, ports and readiness of all workloads' tasks, and the addresses of all
-/// nodes.
+use serde::{Deserialize, Serialize};
+
+use crate::ids::WorkloadName;
+use crate::spec::{Port, SessionAffinity};
+
+/// The service catalog: the addresses, ports and readiness of all workloads' tasks, and the
+/// addresses of all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Catalog {
     pub services: BTreeMap<WorkloadName, Service>,
@@ -24,7 +26,8 @@ pub struct CatalogNode {
     pub ip: Ipv4Addr,
     /// The node's WireGuard public key. If empty, traffic to its tasks is not encrypted.
     pub public_key: String,
-    /// The largest packet that the node accepts from a task on another node, in bytes. Zero if not reported.
+    /// The largest packet that the node accepts from a task on another node, in bytes. Zero if not
+    /// reported.
     pub mtu: u32,
 }
 
@@ -45,11 +48,11 @@ pub struct Service {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTask {
     pub ip: Ipv4Addr,
-    /// Whether the task gets new connections: it is not terminating, and is either ready or a fallback while
-    /// no task is ready.
+    /// Whether the task gets new connections: it is not terminating, and is either ready or a
+    /// fallback while no task is ready.
     pub ready: bool,
-    /// Whether the task's container is gone and no replacement is running yet. Existing connections to it are
-    /// dead.
+    /// Whether the task's container is gone and no replacement is running yet. Existing connections
+    /// to it are dead.
     pub gone: bool,
     /// The Raft log index at which the task was told to stop, or zero.
     pub stop_index: u64,
@@ -66,9 +69,11 @@ impl Service {
 /// An update to a node's copy of the service catalog.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CatalogChange {
-    /// Whether this is the full service catalog, which replaces all previous state, instead of a diff.
+    /// Whether this is the full service catalog, which replaces all previous state, instead of a
+    /// diff.
     pub is_full: bool,
-    /// Whether more services follow in the next message. The change takes effect with its last part.
+    /// Whether more services follow in the next message. The change takes effect with its last
+    /// part.
     pub has_more: bool,
     /// Services that were added or changed. A `None` value means that the service was removed.
     pub services: BTreeMap<WorkloadName, Option<Service>>,
@@ -76,8 +81,8 @@ pub struct CatalogChange {
     pub nodes: Option<BTreeMap<Ipv4Addr, CatalogNode>>,
 }
 
-/// A part of a change ends after this many services, tasks and ports. Each takes at most 150 bytes, so a part fits
-/// into gRPC's default 4 MiB, also with the largest service at its end.
+/// A part of a change ends after this many services, tasks and ports. Each takes at most 150 bytes,
+/// so a part fits into gRPC's default 4 MiB, also with the largest service at its end.
 const PART_ITEMS: usize = 8192;
 
 impl CatalogChange {
@@ -89,7 +94,8 @@ impl CatalogChange {
         while items < PART_ITEMS
             && let Some((name, service)) = self.services.pop_first()
         {
-            items += 1 + service.as_ref().map_or(0, |service| service.tasks.len() + service.ports.len());
+            items +=
+                1 + service.as_ref().map_or(0, |service| service.tasks.len() + service.ports.len());
             services.insert(name, service);
         }
 
@@ -109,7 +115,8 @@ impl CatalogChange {
 }
 
 impl Catalog {
-    /// Returns the floating IP of each task that has a container, with the task's own IP and its declared ports.
+    /// Returns the floating IP of each task that has a container, with the task's own IP and its
+    /// declared ports.
     pub fn floating_ips(&self) -> impl Iterator<Item = (Ipv4Addr, Ipv4Addr, &[Port])> {
         self.services.values().flat_map(|service| {
             let present = service.tasks.values().filter(|task| !task.gone);

@@ -1,22 +1,25 @@
-//! Checkpoints: a task's state at one point in time, stored in a file from which the task can be restored.
+//! Checkpoints: a task's state at one point in time, stored in a file from which the task can be
+//! restored.
 //!
 //! ```text
 //! Taking -> Ready
 //!    '----> Failed
 //! ```
 //!
-//! The node that runs the task takes the checkpoint, which is then stored on several nodes. An incremental
-//! checkpoint contains only the data that its base lacks. A base is retained, even after deletion, as long as
-//! another checkpoint depends on it.
+//! The node that runs the task takes the checkpoint, which is then stored on several nodes. An
+//! incremental checkpoint contains only the data that its base lacks. A base is retained, even
+//! after deletion, as long as another checkpoint depends on it.
+
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
 
 use crate::ids::{CheckpointName, Epoch, NodeName, TaskId};
 use crate::migration::MigrationParams;
 use crate::node::Capabilities;
 use crate::selector::Labels;
 use crate::spec::WorkloadSpec;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 
 /// Maximum length of a chain of incremental checkpoints, including the full checkpoint at its root.
 pub const CHAIN_MAX: usize = 64;
@@ -26,8 +29,8 @@ pub const CHAIN_MAX: usize = 64;
 pub struct Checkpoint {
     /// The checkpoint's name, unique in the cluster.
     pub name: CheckpointName,
-    /// Describes the checkpointed task. Also stored in the file, so that the file can be restored without
-    /// this cluster.
+    /// Describes the checkpointed task. Also stored in the file, so that the file can be restored
+    /// without this cluster.
     pub subject: CheckpointSubject,
     pub phase: CheckpointPhase,
     /// Why taking the checkpoint failed.
@@ -38,7 +41,8 @@ pub struct Checkpoint {
     pub node: NodeName,
     /// The task's fencing epoch on the node that takes the checkpoint.
     pub epoch: Epoch,
-    /// Whether the task keeps running after the checkpoint. If false, it stays stopped until it is restored.
+    /// Whether the task keeps running after the checkpoint. If false, it stays stopped until it is
+    /// restored.
     pub leave_running: bool,
     /// Parameters for the pre-copy of the task's memory.
     pub params: MigrationParams,
@@ -49,8 +53,8 @@ pub struct Checkpoint {
     /// The checkpoint file, once it is complete.
     pub file: Option<CheckpointFile>,
     pub stats: CheckpointStats,
-    /// The capabilities (such as CPU features) that a node needs to restore the checkpoint. `None` means
-    /// those of the node that took it.
+    /// The capabilities (such as CPU features) that a node needs to restore the checkpoint. `None`
+    /// means those of the node that took it.
     pub needs: Option<Box<Capabilities>>,
     /// The nodes that store the checkpoint file.
     pub holders: BTreeSet<NodeName>,

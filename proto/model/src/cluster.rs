@@ -1,11 +1,12 @@
 //! The identity of a cluster, and positions in its Raft log.
 //!
-//! Every assignment (a node's desired state) carries the log position that it was computed from. An agent
-//! persists the latest one and presents it in every handshake, so that it never obeys another cluster, or a
-//! log that was restored from an old backup.
+//! Every assignment (a node's desired state) carries the log position that it was computed from. An
+//! agent persists the latest one and presents it in every handshake, so that it never obeys another
+//! cluster, or a log that was restored from an old backup.
+
+use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// Uniquely identifies a cluster. Chosen at bootstrap, and never changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,18 +23,19 @@ impl fmt::Display for ClusterId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogPosition {
     pub cluster: ClusterId,
-    /// The Raft log's generation. Starts at 1, and is incremented whenever an operator accepts a log that has
-    /// lost entries.
+    /// The Raft log's generation. Starts at 1, and is incremented whenever an operator accepts a
+    /// log that has lost entries.
     pub generation: u64,
-    /// A random number that identifies the leader and term that wrote the Raft log entry. Term and index are
-    /// not enough, because a log that was restored from a backup reuses both for different entries.
+    /// A random number that identifies the leader and term that wrote the Raft log entry. Term and
+    /// index are not enough, because a log that was restored from a backup reuses both for
+    /// different entries.
     pub leadership: u64,
     /// The entry's Raft index.
     pub index: u64,
 }
 
-/// Why a node's agent must not obey a scheduler: the scheduler's Raft log is from another cluster, or older
-/// than what the node has seen.
+/// Why a node's agent must not obey a scheduler: the scheduler's Raft log is from another cluster,
+/// or older than what the node has seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LogMismatch {
     /// The node and the scheduler belong to different clusters.
@@ -61,8 +63,8 @@ pub enum LogMismatch {
 }
 
 impl LogPosition {
-    /// Checks that this Raft log position is in the same cluster as `seen`, and not before it. Only a
-    /// scheduler can check that its log really contains `seen`.
+    /// Checks that this Raft log position is in the same cluster as `seen`, and not before it. Only
+    /// a scheduler can check that its log really contains `seen`.
     ///
     /// # Errors
     /// Fails if an agent that has seen `seen` must not obey a scheduler at this position.

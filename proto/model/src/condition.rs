@@ -1,6 +1,7 @@
 //! Conditions: yes-or-no statements about an object that a client can wait for, as in Kubernetes.
 
-/// One aspect of an object's state. Conditions are computed when the object is read, and never stored.
+/// One aspect of an object's state. Conditions are computed when the object is read, and never
+/// stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
     /// What the condition states, as one CamelCase word such as `Ready`.
@@ -22,12 +23,20 @@ impl Condition {
     }
 
     /// Creates a condition that doesn't hold, but may become true by itself.
-    pub fn unmet(kind: &'static str, reason: &'static str, message: impl Into<String>) -> Condition {
+    pub fn unmet(
+        kind: &'static str,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) -> Condition {
         Condition { status: false, ..Condition::met(kind, reason, message) }
     }
 
     /// Creates a condition that won't become true unless somebody intervenes.
-    pub fn failed(kind: &'static str, reason: &'static str, message: impl Into<String>) -> Condition {
+    pub fn failed(
+        kind: &'static str,
+        reason: &'static str,
+        message: impl Into<String>,
+    ) -> Condition {
         Condition { failed: true, ..Condition::unmet(kind, reason, message) }
     }
 }

@@ -1,15 +1,18 @@
 //! CPU feature compatibility between the source and the target of a migration.
 //!
-//! A process detects CPU features once, at startup, and relies on them afterwards, so a task can only migrate
-//! to a node whose CPU has them all. Only instructions and registers that user space can use are compared.
-//! Flags for performance, kernel features or bug mitigations differ between compatible machines.
+//! A process detects CPU features once, at startup, and relies on them afterwards, so a task can
+//! only migrate to a node whose CPU has them all. Only instructions and registers that user space
+//! can use are compared. Flags for performance, kernel features or bug mitigations differ between
+//! compatible machines.
 
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
-/// The features of a node's CPU. If there are no flags, the CPU is unknown and assumed to be compatible.
+use serde::{Deserialize, Serialize};
+
+/// The features of a node's CPU. If there are no flags, the CPU is unknown and assumed to be
+/// compatible.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CpuFeatures {
     /// CPU flags, as named in `/proc/cpuinfo`.
@@ -35,13 +38,18 @@ pub enum CpuBaseline {
 
 /// The flags of [`CpuBaseline::V2`], and those that [`CpuBaseline::V3`] adds.
 const BASELINE_FLAGS: [&str; 2] = [
-    "fpu tsc cx8 cmov clflush mmx fxsr sse sse2 syscall lm rdtscp pni ssse3 cx16 sse4_1 sse4_2 popcnt lahf_lm aes pclmulqdq",
-    "avx avx2 bmi1 bmi2 f16c fma abm movbe xsave xsaveopt xsavec fsgsbase rdrand rdseed adx 3dnowprefetch",
+    "fpu tsc cx8 cmov clflush mmx fxsr sse sse2 syscall lm rdtscp pni ssse3 cx16 sse4_1 sse4_2 \
+     popcnt lahf_lm aes pclmulqdq",
+    "avx avx2 bmi1 bmi2 f16c fma abm movbe xsave xsaveopt xsavec fsgsbase rdrand rdseed adx \
+     3dnowprefetch",
 ];
 
 impl CpuBaseline {
-    const NAMES: [(CpuBaseline, &str); 3] =
-        [(CpuBaseline::Native, "native"), (CpuBaseline::V2, "x86-64-v2"), (CpuBaseline::V3, "x86-64-v3")];
+    const NAMES: [(CpuBaseline, &str); 3] = [
+        (CpuBaseline::Native, "native"),
+        (CpuBaseline::V2, "x86-64-v2"),
+        (CpuBaseline::V3, "x86-64-v3"),
+    ];
 }
 
 impl FromStr for CpuBaseline {
@@ -55,12 +63,14 @@ impl FromStr for CpuBaseline {
 
 impl fmt::Display for CpuBaseline {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(Self::NAMES.iter().find(|(baseline, _)| baseline == self).map_or("", |(_, name)| name))
+        f.write_str(
+            Self::NAMES.iter().find(|(baseline, _)| baseline == self).map_or("", |(_, name)| name),
+        )
     }
 }
 
-/// The x86 flags for instructions or registers that user space can use, other than those in `FAMILIES`.
-/// They are separated by spaces, as in `/proc/cpuinfo`.
+/// The x86 flags for instructions or registers that user space can use, other than those in
+/// `FAMILIES`. They are separated by spaces, as in `/proc/cpuinfo`.
 const INSTRUCTIONS: &str = "\
     fpu tsc cx8 cmov clflush mmx fxsr sse sse2 syscall mmxext rdtscp lm 3dnowext 3dnow pni pclmulqdq ssse3 \
     fma cx16 sse4_1 sse4_2 movbe popcnt aes xsave f16c rdrand lahf_lm abm sse4a misalignsse 3dnowprefetch \
@@ -79,19 +89,22 @@ impl CpuFeatures {
             CpuBaseline::V2 => &BASELINE_FLAGS[..1],
             CpuBaseline::V3 => &BASELINE_FLAGS[..],
         };
-        self.flags.retain(|flag| levels.iter().flat_map(|level| level.split(' ')).any(|kept| kept == flag));
+        self.flags.retain(|flag| {
+            levels.iter().flat_map(|level| level.split(' ')).any(|kept| kept == flag)
+        });
         if !self.has_fixed_xsave_area() {
             self.xsave_bytes = 0;
         }
     }
 
-    /// Whether glibc's lazy binding uses XSAVE, which also writes the registers of a newer CPU, past the end of its buffer.
+    /// Whether glibc's lazy binding uses XSAVE, which also writes the registers of a newer CPU,
+    /// past the end of its buffer.
     fn has_fixed_xsave_area(&self) -> bool {
         self.flags.contains("xsave") && !self.flags.contains("xsavec")
     }
 
-    /// The features that a process started on this CPU may use and that `target` lacks, sorted. Empty if the
-    /// process can migrate.
+    /// The features that a process started on this CPU may use and that `target` lacks, sorted.
+    /// Empty if the process can migrate.
     #[must_use]
     pub fn missing_on(&self, target: &CpuFeatures) -> Vec<String> {
         if self.flags.is_empty() || target.flags.is_empty() {
@@ -100,15 +113,16 @@ impl CpuFeatures {
         let gone = self.flags.difference(&target.flags).filter(|flag| self.is_user_visible(flag));
         let mut missing: Vec<String> = gone.cloned().collect();
         // With a smaller XSAVE area, the kernel can't restore the registers.
-        let differs = self.xsave_bytes != target.xsave_bytes && self.xsave_bytes.min(target.xsave_bytes) > 0;
+        let differs =
+            self.xsave_bytes != target.xsave_bytes && self.xsave_bytes.min(target.xsave_bytes) > 0;
         if differs && (self.xsave_bytes > target.xsave_bytes || self.has_fixed_xsave_area()) {
             missing.push(format!("{} bytes of saved registers", self.xsave_bytes));
         }
         missing
     }
 
-    /// Whether user space can depend on a CPU flag. On architectures other than x86, every flag is an
-    /// instruction set.
+    /// Whether user space can depend on a CPU flag. On architectures other than x86, every flag is
+    /// an instruction set.
     fn is_user_visible(&self, flag: &str) -> bool {
         let x86 = self.flags.contains("fpu");
         let is_listed = INSTRUCTIONS.split(' ').any(|listed| listed == flag);

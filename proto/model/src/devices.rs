@@ -3,8 +3,9 @@
 //! Applications identify a file by `st_dev` and `st_ino`, so a task must find the same device
 //! numbers on every node. The cluster therefore gives them out, as it does IP addresses.
 
-use crate::spec::{Container, Template};
 use serde::{Deserialize, Serialize};
+
+use crate::spec::{Container, Template};
 
 /// How many numbers the cluster has. Every node reserves all of them, at 3 KiB of kernel memory
 /// each. In a larger cluster, tasks share numbers, and such tasks can't meet on one node.

@@ -1,7 +1,8 @@
 //! Durations as text: `250ms`, `10s` or `1m 30s`. For fields with `#[serde(with = "duration")]`.
 
-use serde::{Deserialize, Deserializer, Serializer, de::Error};
 use std::time::Duration;
+
+use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
 /// Serializes a duration as a string such as `1m 30s`.
 pub fn serialize<S: Serializer>(value: &Duration, to: S) -> Result<S::Ok, S::Error> {
@@ -12,6 +13,8 @@ pub fn serialize<S: Serializer>(value: &Duration, to: S) -> Result<S::Ok, S::Err
 pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
     humantime::parse_duration(&text).map_err(|_| {
-        Error::custom(format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s"))
+        Error::custom(format!(
+            "invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s"
+        ))
     })
 }

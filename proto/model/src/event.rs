@@ -1,4 +1,5 @@
-//! Human-readable cluster events. They are kept in the replicated state, where the oldest are dropped first.
+//! Human-readable cluster events. They are kept in the replicated state, where the oldest are
+//! dropped first.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,14 +11,15 @@ pub struct Event {
     /// When the event occurred, in Unix milliseconds on the leader's clock.
     pub at_ms: u64,
     pub level: EventLevel,
-    /// The object that the event is about, such as `task/redis-0`, `node/node-1` or `migration/m-3`.
+    /// The object that the event is about, such as `task/redis-0`, `node/node-1` or
+    /// `migration/m-3`.
     pub object: String,
     /// Machine-readable reason, one CamelCase word.
     pub reason: String,
     /// Human-readable description, one sentence.
     pub message: String,
-    /// The user whose request caused the event, as named in their certificate. Empty if the cluster caused
-    /// it.
+    /// The user whose request caused the event, as named in their certificate. Empty if the cluster
+    /// caused it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub by: String,
     /// How often the same event occurred before `at_ms`.
@@ -28,14 +30,16 @@ pub struct Event {
     pub first_ms: u64,
 }
 
-/// Truncates a message to `max_bytes` by removing its middle. This keeps the reason at the start and any log
-/// tail at the end.
+/// Truncates a message to `max_bytes` by removing its middle. This keeps the reason at the start
+/// and any log tail at the end.
 pub fn shorten(text: &mut String, max_bytes: usize) {
     const GAP: &str = " [...] ";
     if text.len() > max_bytes {
         let half = max_bytes.saturating_sub(GAP.len()) / 2;
         let from = (0..=half).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0);
-        let to = (text.len() - half..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
+        let to = (text.len() - half..text.len())
+            .find(|at| text.is_char_boundary(*at))
+            .unwrap_or(text.len());
         *text = [&text[..from], GAP, &text[to..]].concat();
     }
 }

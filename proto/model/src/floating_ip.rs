@@ -1,11 +1,13 @@
 //! Floating IPs: addresses of the machines' network that belong to a task.
 
-use crate::ids::is_label;
-use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::is_label;
 
 /// Which floating IP a workload wants for each of its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

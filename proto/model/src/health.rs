@@ -1,18 +1,21 @@
 //! Container health checks and lifecycle hooks.
 //!
-//! A running process may still be unable to serve: it is starting up, has lost its database, or hangs. Probes
-//! detect this, and `dray-agent-core` decides how to act on their results.
+//! A running process may still be unable to serve: it is starting up, has lost its database, or
+//! hangs. Probes detect this, and `dray-agent-core` decides how to act on their results.
 
-use crate::duration;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::duration;
 
 /// A container's health check setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Health {
-    /// Disables health checks, including the image's HEALTHCHECK. The container is ready as soon as it runs.
+    /// Disables health checks, including the image's HEALTHCHECK. The container is ready as soon as
+    /// it runs.
     Off,
     /// The container is ready when this probe succeeds.
     Probe(Probe),
@@ -31,7 +34,8 @@ pub struct Probe {
     pub timeout: Duration,
     /// Number of consecutive failures after which the probe counts as failed.
     pub failure_threshold: u32,
-    /// How long after a container starts its probe failures are ignored. Ends early on the first success.
+    /// How long after a container starts its probe failures are ignored. Ends early on the first
+    /// success.
     #[serde(with = "duration")]
     pub start_period: Duration,
 }

@@ -1,11 +1,13 @@
 //! Identifier types, valid by construction.
 
-use crate::namespace;
-use crate::text::string_conversions;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::namespace;
+use crate::text::string_conversions;
 
 /// Maximum length of a workload or node name, in bytes (RFC 1123 label).
 pub const NAME_MAX: usize = 63;
@@ -15,14 +17,21 @@ pub const NAME_MAX: usize = 63;
 pub enum IdError {
     /// The name is not an RFC 1123 label.
     #[error(
-        "{text:?} is not a valid name: must be 1 to {NAME_MAX} characters of a-z, 0-9 and '-', starting and ending with a letter or digit"
+        "{text:?} is not a valid name: must be 1 to {NAME_MAX} characters of a-z, 0-9 and '-', \
+         starting and ending with a letter or digit"
     )]
     Name { text: String },
     /// The name is not of the form `<name>.<namespace>`.
-    #[error("{text:?} is not a valid name: expected <name> or <name>.<namespace>, each of a-z, 0-9 and '-'")]
+    #[error(
+        "{text:?} is not a valid name: expected <name> or <name>.<namespace>, each of a-z, 0-9 \
+         and '-'"
+    )]
     FullName { text: String },
     /// The string is not a valid entry of `allowFrom`.
-    #[error("invalid peer {text:?}: expected <workload>, <workload>.<namespace>, namespace/<name> or node")]
+    #[error(
+        "invalid peer {text:?}: expected <workload>, <workload>.<namespace>, namespace/<name> or \
+         node"
+    )]
     Peer { text: String },
     /// The task id is not of the form `<workload>-<slot>`.
     #[error("invalid task id {text:?}: expected <workload>-<slot>, such as redis-0")]
@@ -136,7 +145,9 @@ impl CheckpointName {
 }
 
 /// A task's fencing epoch. It is incremented whenever a node is granted the right to run the task.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(transparent)]
 pub struct Epoch(pub u64);
 
@@ -154,8 +165,8 @@ impl fmt::Display for Epoch {
     }
 }
 
-/// A task's id, `<workload>-<slot>`, such as `redis-0`, or `redis-0.shop` in the namespace `shop`. It is stable
-/// across migrations, restarts and revisions.
+/// A task's id, `<workload>-<slot>`, such as `redis-0`, or `redis-0.shop` in the namespace `shop`.
+/// It is stable across migrations, restarts and revisions.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
@@ -234,12 +245,13 @@ number! {
     MigrationId, "m-", Migration
 }
 number! {
-    /// The id of a migration group, `g-<number>`. The group's migrations are frozen and committed together.
+    /// The id of a migration group, `g-<number>`. The group's migrations are frozen and committed
+    /// together.
     GroupId, "g-", Group
 }
 
-/// The id of a task instance, `<task>@<epoch>`: the task as one node runs it, at one fencing epoch. Used in
-/// directory names.
+/// The id of a task instance, `<task>@<epoch>`: the task as one node runs it, at one fencing epoch.
+/// Used in directory names.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct InstanceId {

@@ -1,24 +1,28 @@
 //! Container images known to the cluster, and image references.
 //!
-//! A name such as `redis:7` resolves to its latest import. Anything created from an image is pinned to the
-//! digest that the name had at that time, as in `redis:7@sha256:…`. Once the name points to another image,
-//! the old image is known only by this pinned reference, and is kept as long as it is in use.
+//! A name such as `redis:7` resolves to its latest import. Anything created from an image is pinned
+//! to the digest that the name had at that time, as in `redis:7@sha256:…`. Once the name points to
+//! another image, the old image is known only by this pinned reference, and is kept as long as it
+//! is in use.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
 
 use crate::ids::NodeName;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// The registry for image names without a host.
 pub const DOCKER_HUB: &str = "docker.io";
 
-/// The pseudo registry name for settings that apply to all registries. It is not a valid registry host.
+/// The pseudo registry name for settings that apply to all registries. It is not a valid registry
+/// host.
 pub const DEFAULT_REGISTRY: &str = "default";
 
 /// A container image, and the nodes that store it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// The name and tag by which workloads refer to the container image. Includes the digest if the tag no
-    /// longer points to this image.
+    /// The name and tag by which workloads refer to the container image. Includes the digest if the
+    /// tag no longer points to this image.
     pub reference: String,
     /// `sha256:<hex>` of the container image's manifest.
     pub digest: String,
@@ -75,9 +79,9 @@ pub fn name(reference: &str) -> &str {
     reference.split_once('@').map_or(reference, |(name, _)| name)
 }
 
-/// Normalizes an image reference to the short form that `docker` shows, with a tag. `redis`, `library/redis`
-/// and `docker.io/library/redis:latest` all become `redis:latest`. A node's image store applies the same
-/// rule.
+/// Normalizes an image reference to the short form that `docker` shows, with a tag. `redis`,
+/// `library/redis` and `docker.io/library/redis:latest` all become `redis:latest`. A node's image
+/// store applies the same rule.
 pub fn normalized(reference: &str) -> String {
     let path = reference.strip_prefix("docker.io/").unwrap_or(reference);
     let short = path.strip_prefix("library/").filter(|name| !name.contains('/')).unwrap_or(path);
@@ -90,10 +94,12 @@ pub fn normalized(reference: &str) -> String {
 /// `localhost`.
 pub fn is_host(text: &str) -> bool {
     let (host, port) = text.split_once(':').map_or((text, None), |(host, port)| (host, Some(port)));
-    let is_label =
-        |label: &str| !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+    let is_label = |label: &str| {
+        !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+    };
     host.split('.').all(is_label)
-        && port.map_or(host.contains('.') || host == "localhost", |port| port.parse::<u16>().is_ok())
+        && port
+            .map_or(host.contains('.') || host == "localhost", |port| port.parse::<u16>().is_ok())
 }
 
 /// The canonical form of a registry host, under which the registry's settings are stored.
@@ -107,7 +113,8 @@ pub fn registry_name(host: &str) -> String {
 
 /// Splits an image name into its registry (Docker Hub by default) and the remainder.
 pub fn split_host(name: &str) -> (String, String) {
-    let (host, rest) = name.split_once('/').filter(|(host, _)| is_host(host)).unwrap_or((DOCKER_HUB, name));
+    let (host, rest) =
+        name.split_once('/').filter(|(host, _)| is_host(host)).unwrap_or((DOCKER_HUB, name));
     (registry_name(host), rest.into())
 }
 

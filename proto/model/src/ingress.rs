@@ -1,16 +1,19 @@
-//! The ingress: routes from HTTP hosts and paths to workloads. Caddy serves them, as an ordinary workload that the
-//! leader configures.
+//! The ingress: routes from HTTP hosts and paths to workloads. Caddy serves them, as an ordinary
+//! workload that the leader configures.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use crate::namespace;
 use crate::secret::{SecretId, SecretKind};
-use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 /// The namespace of the ingress's objects. Its status has a [`HostStatus`] for each host.
 pub const NAMESPACE: &str = "dray-system";
 /// The workload that runs Caddy.
 pub const WORKLOAD: &str = "ingress.dray-system";
-/// The secret with the Caddyfile and the users' certificates, which only the leader writes, and where Caddy sees it.
+/// The secret with the Caddyfile and the users' certificates, which only the leader writes, and
+/// where Caddy sees it.
 pub const ROUTES_SECRET: &str = "ingress-routes.dray-system";
 pub const ROUTES_DIR: &str = "/etc/caddy/routes";
 pub const CADDYFILE_KEY: &str = "Caddyfile";
@@ -66,7 +69,8 @@ pub enum BackendProtocol {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TlsMode {
-    /// From ACME, or from the internal CA for a name that can't be public, such as `shop.localhost`.
+    /// From ACME, or from the internal CA for a name that can't be public, such as
+    /// `shop.localhost`.
     #[default]
     Auto,
     /// From the ingress's own CA.
@@ -95,7 +99,8 @@ pub struct Certificate {
     pub expires_ms: u64,
 }
 
-/// Whether a host name or a wildcard such as `*.example.com` matches `host`. A wildcard stands for one label.
+/// Whether a host name or a wildcard such as `*.example.com` matches `host`. A wildcard stands for
+/// one label.
 pub fn covers(pattern: &str, host: &str) -> bool {
     pattern == host
         || pattern

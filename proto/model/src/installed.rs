@@ -1,4 +1,5 @@
-//! Where an installed Dray keeps its files, and on which ports it listens. The systemd units use the same paths.
+//! Where an installed Dray keeps its files, and on which ports it listens. The systemd units use
+//! the same paths.
 
 pub const AGENT_CONFIG: &str = "/etc/dray/node-agent.toml";
 /// The node's certificate and key.

@@ -1,11 +1,14 @@
-//! Jobs: workloads that run to completion. A `job` workload runs once; a `cron` workload runs on a schedule.
+//! Jobs: workloads that run to completion. A `job` workload runs once; a `cron` workload runs on a
+//! schedule.
 //!
 //! Each run has its own revision, so tasks of different runs are never confused.
 
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
 use crate::duration;
 use crate::update::TaskFailure;
-use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 /// Number of runs kept in a job's history.
 pub const RUNS_KEPT: usize = 10;
@@ -28,7 +31,12 @@ pub struct JobPolicy {
 
 impl Default for JobPolicy {
     fn default() -> Self {
-        JobPolicy { completions: 1, parallelism: 1, active_deadline: None, ttl_after_finished: None }
+        JobPolicy {
+            completions: 1,
+            parallelism: 1,
+            active_deadline: None,
+            ttl_after_finished: None,
+        }
     }
 }
 
@@ -44,8 +52,8 @@ pub struct CronPolicy {
     /// What happens when a cron run is due while the previous one is still active.
     #[serde(default)]
     pub concurrency_policy: ConcurrencyPolicy,
-    /// How late a cron run may still start if it was missed because the cluster had no leader at its
-    /// scheduled time.
+    /// How late a cron run may still start if it was missed because the cluster had no leader at
+    /// its scheduled time.
     #[serde(default = "CronPolicy::default_starting_deadline", with = "duration")]
     pub starting_deadline: Duration,
     /// While true, no new runs of the cron job start.
@@ -92,9 +100,11 @@ pub struct JobRun {
 
 /// Serde support for optional durations, for use with `#[serde(with = ...)]`.
 pub mod optional {
-    use super::duration;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use std::time::Duration;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    use super::duration;
 
     #[derive(Serialize, Deserialize)]
     #[serde(transparent)]

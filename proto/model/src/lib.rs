@@ -1,5 +1,5 @@
-//! Dray's domain model: ids, specs, resources, and the states of tasks, nodes and migrations with their legal
-//! transitions.
+//! Dray's domain model: ids, specs, resources, and the states of tasks, nodes and migrations with
+//! their legal transitions.
 //!
 //! This crate does no I/O and reads no clock; every other crate may use it.
 
@@ -59,7 +59,9 @@ pub use cluster::{ClusterId, LogMismatch, LogPosition};
 pub use condition::Condition;
 pub use cpu::{CpuBaseline, CpuFeatures};
 pub use health::Probe;
-pub use ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId, WorkloadName};
+pub use ids::{
+    CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId, WorkloadName,
+};
 pub use migration::{Migration, MigrationPhase};
 pub use node::{Liveness, Node};
 pub use resources::{CpuMillis, MemoryBytes, Quantities};

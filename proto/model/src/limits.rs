@@ -4,17 +4,21 @@ use std::io;
 
 use serde::Serialize;
 
-/// Maximum [`stored_bytes`] of an object's labels and spec. Kubernetes allows as much for annotations.
+/// Maximum [`stored_bytes`] of an object's labels and spec. Kubernetes allows as much for
+/// annotations.
 pub const SPEC_BYTES_MAX: u64 = 256 << 10;
 /// Maximum number of ports in all containers of a workload.
 pub const PORTS_MAX: usize = 1024;
 /// Maximum number of volumes and host paths of a container.
 pub const MOUNTS_MAX: usize = 64;
-/// Maximum size of the secrets and configs of a task, which its node keeps in memory. Each use counts.
+/// Maximum size of the secrets and configs of a task, which its node keeps in memory. Each use
+/// counts.
 pub const TASK_SECRET_BYTES_MAX: usize = 4 << 20;
-/// Maximum [`stored_bytes`] of a user's command in the Raft log: the largest request, with its defaults.
+/// Maximum [`stored_bytes`] of a user's command in the Raft log: the largest request, with its
+/// defaults.
 pub const COMMAND_BYTES_MAX: u64 = 8 << 20;
-/// Maximum size of what all namespaces store. Each task counts with its spec, so this also bounds assignments.
+/// Maximum size of what all namespaces store. Each task counts with its spec, so this also bounds
+/// assignments.
 pub const CLUSTER_BYTES_MAX: u64 = 256 << 20;
 /// Maximum size of a message that grows with the cluster's state: a snapshot or an assignment. It
 /// has room for nodes, events and statuses besides [`CLUSTER_BYTES_MAX`].

@@ -4,10 +4,12 @@
 //! for each node:  Waiting -> Draining -> Connections -> Command -> Rebooting -> Recovering -> Returning
 //! ```
 
-use crate::ids::{NodeName, TaskId};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{NodeName, TaskId};
 
 /// What to do to each machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +53,8 @@ pub struct Maintenance {
     /// The step of the first pending node, and when it began.
     pub step: MaintenanceStep,
     pub since_ms: u64,
-    /// The Raft log index at which the step began or was resumed. An agent runs a command once for each.
+    /// The Raft log index at which the step began or was resumed. An agent runs a command once for
+    /// each.
     pub attempt: u64,
     /// What the step waits for or why it failed, and since when that is so.
     pub message: String,
@@ -100,14 +103,18 @@ impl Maintenance {
 
     pub fn is_finished(&self) -> bool {
         match self.phase {
-            MaintenancePhase::Running | MaintenancePhase::Paused | MaintenancePhase::Failed => false,
+            MaintenancePhase::Running | MaintenancePhase::Paused | MaintenancePhase::Failed => {
+                false
+            }
             MaintenancePhase::Completed | MaintenancePhase::Canceled => true,
         }
     }
 
     /// The step after the current one, or `None` if the node's turn ends.
     pub fn next_step(&self) -> Option<MaintenanceStep> {
-        use MaintenanceStep::{Command, Connections, Draining, Rebooting, Recovering, Returning, Waiting};
+        use MaintenanceStep::{
+            Command, Connections, Draining, Rebooting, Recovering, Returning, Waiting,
+        };
         match self.step {
             Waiting => Some(Draining),
             Draining => Some(Connections),

@@ -6,17 +6,17 @@
 //!     +-----------+-----------+-----------+-----------+-----------+----------+-> Aborted
 //! ```
 //!
-//! `Committed` and `Aborted` are mutually exclusive: the first such entry in the Raft log wins, and cannot be
-//! reversed. All members of a migration group are committed or aborted by a single entry.
+//! `Committed` and `Aborted` are mutually exclusive: the first such entry in the Raft log wins, and
+//! cannot be reversed. All members of a migration group are committed or aborted by a single entry.
 
 mod params;
 mod stats;
 
 pub use params::{DirtyTracking, FreezeTrigger, MigrationParams, predicted_freeze_limit_ms};
+use serde::{Deserialize, Serialize};
 pub use stats::{MigrationStats, MigrationStep, PreCopyRound, TransferBytes, TransferStatus};
 
 use crate::ids::{Epoch, GroupId, MigrationId, NodeName, TaskId};
-use serde::{Deserialize, Serialize};
 
 /// One live migration of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,8 +41,8 @@ pub struct Migration {
     pub history: Vec<PhaseTime>,
     /// Statistics merged from the reports of the migration's source and target.
     pub stats: MigrationStats,
-    /// When the leader aborts or forces the migration, in Unix milliseconds. `None` while the migration is
-    /// queued.
+    /// When the leader aborts or forces the migration, in Unix milliseconds. `None` while the
+    /// migration is queued.
     pub deadline_ms: Option<u64>,
     /// The bytes that had been sent or compared when the deadline was last extended.
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -60,30 +60,33 @@ impl Migration {
         legal
     }
 
-    /// Whether the migration is neither committed nor aborted, so the task's owner may still change.
+    /// Whether the migration is neither committed nor aborted, so the task's owner may still
+    /// change.
     pub fn is_undecided(&self) -> bool {
         self.phase < MigrationPhase::Committed
     }
 
-    /// Whether the migration was aborted, or the task runs on the target with all its memory. The source node
-    /// may still have to clean up.
+    /// Whether the migration was aborted, or the task runs on the target with all its memory. The
+    /// source node may still have to clean up.
     pub fn is_finished(&self) -> bool {
         self.phase >= MigrationPhase::Resumed && !self.is_postcopy_pending()
     }
 
     /// Whether the nodes are working on the migration, and memory pages may be in transit.
     pub fn is_in_progress(&self) -> bool {
-        let working = MigrationPhase::Requested < self.phase && self.phase < MigrationPhase::Resumed;
+        let working =
+            MigrationPhase::Requested < self.phase && self.phase < MigrationPhase::Resumed;
         working || self.is_postcopy_pending()
     }
 
-    /// Whether the task's memory may be in transit to the migration's target, so there is progress to report.
+    /// Whether the task's memory may be in transit to the migration's target, so there is progress
+    /// to report.
     pub fn has_progress(&self) -> bool {
         self.phase.is_transfer() || self.is_postcopy_pending()
     }
 
-    /// Whether post-copy may be unfinished: the migration's target owns the task while some of its memory may
-    /// still exist only on the source.
+    /// Whether post-copy may be unfinished: the migration's target owns the task while some of its
+    /// memory may still exist only on the source.
     pub fn is_postcopy_pending(&self) -> bool {
         self.params.is_postcopy() && self.phase.is_between_commit_and_filled()
     }
@@ -100,19 +103,20 @@ pub enum MigrationPhase {
     Prepared,
     /// The migration's source node is copying memory and files in rounds while the task runs.
     PreCopy,
-    /// Pre-copy has converged: the data left to send fits the migration's downtime budget. The task is still
-    /// running.
+    /// Pre-copy has converged: the data left to send fits the migration's downtime budget. The task
+    /// is still running.
     Converged,
     /// The migration's source node has reported that the task is frozen.
     Frozen,
-    /// The task is restored on the target node, where it stays frozen until the migration is committed.
+    /// The task is restored on the target node, where it stays frozen until the migration is
+    /// committed.
     Restored,
     /// The migration is committed in the Raft log, so the target node owns the task.
     Committed,
     /// The task is running on the migration's target node.
     Resumed,
-    /// Post-copy only: the migration's target has all of the task's memory, so the source's copy is no longer
-    /// needed.
+    /// Post-copy only: the migration's target has all of the task's memory, so the source's copy is
+    /// no longer needed.
     Filled,
     /// The migration's source node has removed everything that belonged to the task.
     Cleaned,
@@ -121,12 +125,13 @@ pub enum MigrationPhase {
 }
 
 impl MigrationPhase {
-    /// Whether a migration may go from this phase to phase `to`. Phases that the source node reports may be
-    /// skipped, because reports can be lost. No phase is entered twice, and no transition goes backward.
+    /// Whether a migration may go from this phase to phase `to`. Phases that the source node
+    /// reports may be skipped, because reports can be lost. No phase is entered twice, and no
+    /// transition goes backward.
     pub fn may_become(self, to: MigrationPhase) -> bool {
         use MigrationPhase::{
-            Aborted, Cleaned, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved,
-            Restored, Resumed,
+            Aborted, Cleaned, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested,
+            Reserved, Restored, Resumed,
         };
         match self {
             Requested => matches!(to, Reserved | Aborted),
@@ -153,7 +158,8 @@ impl MigrationPhase {
         matches!(self, MigrationPhase::Committed | MigrationPhase::Resumed)
     }
 
-    /// Whether the migration's source may be sending data: from `Prepared` until the commit or abort.
+    /// Whether the migration's source may be sending data: from `Prepared` until the commit or
+    /// abort.
     pub fn is_transfer(self) -> bool {
         MigrationPhase::Prepared <= self && self < MigrationPhase::Committed
     }
@@ -183,25 +189,26 @@ pub enum Milestone {
     Prepared,
     /// The migration's source is running pre-copy rounds while the task runs.
     PreCopy,
-    /// Pre-copy has converged: the data that the source node has left to send fits the downtime budget, or
-    /// there is nothing to pre-copy. Reported before the freeze only if the source has to wait before
-    /// freezing the task.
+    /// Pre-copy has converged: the data that the source node has left to send fits the downtime
+    /// budget, or there is nothing to pre-copy. Reported before the freeze only if the source has
+    /// to wait before freezing the task.
     Converged,
     /// The migration's source has frozen the task and is dumping it.
     Frozen,
-    /// The migration's target has restored the task, which is still frozen. Asks the leader to commit the
-    /// migration.
+    /// The migration's target has restored the task, which is still frozen. Asks the leader to
+    /// commit the migration.
     Restored,
     /// The task is running on the migration's target.
     Resumed,
     /// The migration's target needs no more memory from the source.
     Filled,
-    /// The migration's source or target has finished cleaning up, and has only what the Raft log assigns to
-    /// it.
+    /// The migration's source or target has finished cleaning up, and has only what the Raft log
+    /// assigns to it.
     Cleaned,
     /// The migration's source or target cannot continue. Asks the leader to abort the migration.
     Failed {
-        /// Why the migration failed. Any lines after the first are the log tail of the component that failed.
+        /// Why the migration failed. Any lines after the first are the log tail of the component
+        /// that failed.
         failure: String,
     },
 }
@@ -211,8 +218,8 @@ mod tests {
     use super::MigrationPhase::{self, *};
 
     const ALL: [MigrationPhase; 12] = [
-        Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled,
-        Cleaned, Aborted,
+        Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed,
+        Filled, Cleaned, Aborted,
     ];
 
     #[test]

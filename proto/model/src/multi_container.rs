@@ -1,12 +1,13 @@
 //! Multi-container tasks.
 //!
-//! The first container that is not an init container is the *main* container. All others, sidecars and init
-//! containers, are *secondary* containers: they share its network and the task's volumes. Init containers run
-//! first, one at a time, each to completion.
+//! The first container that is not an init container is the *main* container. All others, sidecars
+//! and init containers, are *secondary* containers: they share its network and the task's volumes.
+//! Init containers run first, one at a time, each to completion.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::assignment::TaskAssignment;
 use crate::spec::{Container, Port, Protocol, Template, VolumeMount};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of containers in a task.
 pub const CONTAINERS_MAX: usize = 16;
@@ -17,7 +18,8 @@ impl Template {
         self.containers.iter().filter(|container| container.name != self.container().name)
     }
 
-    /// Whether another container of the task waits for the container `name` to become ready (`dependsOn`).
+    /// Whether another container of the task waits for the container `name` to become ready
+    /// (`dependsOn`).
     pub fn is_dependency(&self, name: &str) -> bool {
         self.containers
             .iter()
@@ -28,8 +30,12 @@ impl Template {
     /// The manifest path of `containers[index]`. Manifests list init containers separately.
     pub fn container_path(&self, index: usize) -> String {
         let is_init = self.containers[index].is_init;
-        let position = self.containers[..index].iter().filter(|earlier| earlier.is_init == is_init).count();
-        format!("spec.template.{}[{position}]", if is_init { "initContainers" } else { "containers" })
+        let position =
+            self.containers[..index].iter().filter(|earlier| earlier.is_init == is_init).count();
+        format!(
+            "spec.template.{}[{position}]",
+            if is_init { "initContainers" } else { "containers" }
+        )
     }
 
     /// The image references of all containers in the task template.
@@ -65,7 +71,8 @@ impl Template {
     /// Those of [`Template::published_ports`] that `old` doesn't publish.
     pub fn newly_published(&self, old: Option<&Template>) -> Vec<(String, (Protocol, u16))> {
         let old_ports = old.into_iter().flat_map(Template::ports);
-        let kept: BTreeSet<_> = old_ports.filter_map(|port| Some((port.protocol, port.publish?))).collect();
+        let kept: BTreeSet<_> =
+            old_ports.filter_map(|port| Some((port.protocol, port.publish?))).collect();
         self.published_ports().filter(|(_, port)| !kept.contains(port)).collect()
     }
 
@@ -93,8 +100,10 @@ impl TaskAssignment {
     #[must_use]
     pub fn with_only(&self, container: &Container) -> TaskAssignment {
         let is_main = container.name == self.template.container().name;
-        let image = if is_main { self.image.as_ref() } else { self.secondary_images.get(&container.name) };
-        let template = Template { containers: vec![container.clone()], ..Template::clone(&self.template) };
+        let image =
+            if is_main { self.image.as_ref() } else { self.secondary_images.get(&container.name) };
+        let template =
+            Template { containers: vec![container.clone()], ..Template::clone(&self.template) };
         TaskAssignment {
             template: template.into(),
             image: image.cloned(),

@@ -1,15 +1,17 @@
 //! Namespaces, and how they are spelled in names.
 //!
-//! An object's *full name* is unique in the cluster: `db.shop` is the workload `db` in the namespace `shop`,
-//! `db-0.shop` is its task, and `db-0.shop/data` is that task's volume. Names in the default namespace have no
-//! suffix. The API and the replicated state use only full names. Manifests, DNS and the command line also have
-//! *relative names*, which [`qualify`] resolves.
+//! An object's *full name* is unique in the cluster: `db.shop` is the workload `db` in the
+//! namespace `shop`, `db-0.shop` is its task, and `db-0.shop/data` is that task's volume. Names in
+//! the default namespace have no suffix. The API and the replicated state use only full names.
+//! Manifests, DNS and the command line also have *relative names*, which [`qualify`] resolves.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 use crate::policy::NamespacePolicy;
 use crate::resources::{CpuMillis, MemoryBytes, Quantities};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::fmt;
 
 /// The namespace of everything that names none. It always exists.
 pub const DEFAULT: &str = "default";
@@ -49,14 +51,16 @@ pub fn of(name: &str) -> &str {
 pub fn of_object(object: &str) -> Option<&str> {
     match object.split_once('/')? {
         ("namespace", name) => Some(name),
-        ("workload" | "task" | "volume" | "checkpoint" | "secret" | "config" | "backupschedule", name) => {
-            Some(of(name))
-        }
+        (
+            "workload" | "task" | "volume" | "checkpoint" | "secret" | "config" | "backupschedule",
+            name,
+        ) => Some(of(name)),
         _ => None,
     }
 }
 
-/// Resolves a name relative to `namespace`, and returns the full name. A name that has a namespace keeps it.
+/// Resolves a name relative to `namespace`, and returns the full name. A name that has a namespace
+/// keeps it.
 pub fn qualify(name: &str, namespace: &str) -> String {
     moved(name, parts(name).1.unwrap_or(namespace))
 }
@@ -64,7 +68,11 @@ pub fn qualify(name: &str, namespace: &str) -> String {
 /// Returns the full name of the object with the same short name in `namespace`.
 pub fn moved(name: &str, namespace: &str) -> String {
     let (short, _, volume) = parts(name);
-    if namespace == DEFAULT { format!("{short}{volume}") } else { format!("{short}.{namespace}{volume}") }
+    if namespace == DEFAULT {
+        format!("{short}{volume}")
+    } else {
+        format!("{short}.{namespace}{volume}")
+    }
 }
 
 /// Returns a name without its namespace.
@@ -78,7 +86,8 @@ pub fn relative(name: &str, namespace: &str) -> String {
     if of(name) == namespace { short(name) } else { format!("{head}.{}{volume}", of(name)) }
 }
 
-/// Spells a full name so that it means the same in `namespace`: a name in the default one gets `.default`.
+/// Spells a full name so that it means the same in `namespace`: a name in the default one gets
+/// `.default`.
 pub fn absolute(name: &str, namespace: &str) -> String {
     if of(name) == DEFAULT { relative(name, namespace) } else { name.into() }
 }
@@ -96,7 +105,8 @@ pub(crate) fn format(name: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
 /// Splits `db-0.shop/data.1` into `db-0`, `shop` and `/data.1`.
 fn parts(name: &str) -> (&str, Option<&str>, &str) {
     let (head, volume) = name.split_at(name.find('/').unwrap_or(name.len()));
-    head.split_once('.').map_or((head, None, volume), |(short, namespace)| (short, Some(namespace), volume))
+    head.split_once('.')
+        .map_or((head, None, volume), |(short, namespace)| (short, Some(namespace), volume))
 }
 
 #[cfg(test)]
@@ -118,6 +128,9 @@ mod tests {
             assert_eq!(relative(full, seen_from), name);
         }
         assert_eq!(qualify("db.shop", "shop"), "db.shop");
-        assert_eq!([absolute("db", "shop"), absolute("db.shop", "shop")], ["db.default", "db.shop"]);
+        assert_eq!(
+            [absolute("db", "shop"), absolute("db.shop", "shop")],
+            ["db.default", "db.shop"]
+        );
     }
 }

@@ -1,5 +1,11 @@
 //! Nodes: machines that run an agent.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
 use crate::cpu::CpuFeatures;
 use crate::ids::{NodeName, TaskId};
 use crate::migration::DirtyTracking;
@@ -7,10 +13,6 @@ use crate::node_probe::{NodeFault, NodeProbe};
 use crate::placement::CountedResources;
 use crate::resources::ResourceAmounts;
 use crate::selector::Labels;
-use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
 
 /// A machine that runs an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,8 +22,8 @@ pub struct Node {
     pub info: NodeInfo,
     /// The node's own IP in the cluster CIDR.
     pub overlay_ip: Ipv4Addr,
-    /// Whether the node is ready or has been declared lost after missing heartbeats. Written by the Raft
-    /// leader.
+    /// Whether the node is ready or has been declared lost after missing heartbeats. Written by the
+    /// Raft leader.
     pub liveness: Liveness,
     /// When `liveness` last changed, in Unix milliseconds.
     pub since_ms: u64,
@@ -37,11 +39,12 @@ pub struct Node {
     /// Set during the node's turn in a maintenance, after which it is expected back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outage: Option<PlannedOutage>,
-    /// Whether an operator has marked the node for deletion. It is removed once its heartbeats have timed
-    /// out.
+    /// Whether an operator has marked the node for deletion. It is removed once its heartbeats have
+    /// timed out.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deleting: bool,
-    /// Whether an operator has asserted that the machine runs nothing. Ends when its agent connects.
+    /// Whether an operator has asserted that the machine runs nothing. Ends when its agent
+    /// connects.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub off: bool,
     /// The longest lease that has expired since the node was lost.
@@ -49,12 +52,12 @@ pub struct Node {
     pub expired_lease_ms: u64,
     /// When the node first joined, in Unix milliseconds.
     pub registered_ms: u64,
-    /// Whether the node is missing heartbeats but has not been declared lost yet. A silent node gets no new
-    /// tasks.
+    /// Whether the node is missing heartbeats but has not been declared lost yet. A silent node
+    /// gets no new tasks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub silent: bool,
-    /// Whether the agent reports that the disk is nearly full. Such a node gets no new tasks or volume
-    /// replicas.
+    /// Whether the agent reports that the disk is nearly full. Such a node gets no new tasks or
+    /// volume replicas.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub disk_pressure: bool,
     /// The probes that fail, as the agent reports them.
@@ -63,12 +66,12 @@ pub struct Node {
     /// Whether the agent has yet to report its probes after a reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unprobed: bool,
-    /// The tasks that could not be migrated off the node when the current drain last ran out of migratable
-    /// tasks. Written by the leader's planner.
+    /// The tasks that could not be migrated off the node when the current drain last ran out of
+    /// migratable tasks. Written by the leader's planner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_by_drain: Option<BTreeSet<TaskId>>,
-    /// Node label changes made by users, which override the labels that the agent reports. `info` holds the
-    /// merged result.
+    /// Node label changes made by users, which override the labels that the agent reports. `info`
+    /// holds the merged result.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub label_overrides: LabelChanges,
     /// Only tasks that tolerate all of these taints run on the node. Written by users.
@@ -100,7 +103,8 @@ pub type LabelChanges = BTreeMap<String, Option<String>>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeSettings {
     pub overlay_ip: Ipv4Addr,
-    /// The boot that the log knows of. If the node has another one by now, it has lost its containers.
+    /// The boot that the log knows of. If the node has another one by now, it has lost its
+    /// containers.
     pub boot_id: String,
     pub cordoned: bool,
     pub draining: bool,
@@ -208,10 +212,11 @@ impl NodeInfo {
         self.capabilities.addresses.iter().map(Ipv4Net::addr).chain([self.underlay_ip])
     }
 
-    /// Total resources that tasks may reserve. Disk space is unlimited if the agent has not reported a disk
-    /// size.
+    /// Total resources that tasks may reserve. Disk space is unlimited if the agent has not
+    /// reported a disk size.
     pub fn allocatable(&self) -> ResourceAmounts {
-        let disk_bytes = if self.capacity.disk_bytes == 0 { u64::MAX } else { self.capacity.disk_bytes };
+        let disk_bytes =
+            if self.capacity.disk_bytes == 0 { u64::MAX } else { self.capacity.disk_bytes };
         ResourceAmounts { disk_bytes, ..self.capacity }
     }
 }
@@ -231,8 +236,8 @@ pub struct Capabilities {
     /// The dirty page tracking methods that the node supports as a migration source and target.
     pub dirty_tracking: BTreeSet<DirtyTracking>,
     pub cpu_features: CpuFeatures,
-    /// The host directories that containers may mount. The value is true if the directory has the same
-    /// contents on all nodes that offer it.
+    /// The host directories that containers may mount. The value is true if the directory has the
+    /// same contents on all nodes that offer it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_paths: BTreeMap<String, bool>,
     /// Whether the node has a firewall that can enforce network policies.
@@ -241,12 +246,12 @@ pub struct Capabilities {
     /// The node's WireGuard public key, in base64. If empty, traffic to its tasks is not encrypted.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub public_key: String,
-    /// The largest task-to-task packet that the underlay network can carry to this node, in bytes. Zero if
-    /// not reported.
+    /// The largest task-to-task packet that the underlay network can carry to this node, in bytes.
+    /// Zero if not reported.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub mtu: u32,
-    /// The amounts of counted resources (like Kubernetes extended resources) that the node offers, such as
-    /// `gpu`.
+    /// The amounts of counted resources (like Kubernetes extended resources) that the node offers,
+    /// such as `gpu`.
     #[serde(default, skip_serializing_if = "CountedResources::is_empty")]
     pub counted: CountedResources,
     /// The machine's addresses, each with the prefix of its network.
@@ -268,7 +273,8 @@ pub struct Capabilities {
 pub const COMMON_SETTINGS: [&str; 3] = ["first_id", "vxlan.vni", "vxlan.port"];
 
 impl Capabilities {
-    /// Returns how many tasks can be frozen at once without slowing each other down. Each keeps two CPUs busy.
+    /// Returns how many tasks can be frozen at once without slowing each other down. Each keeps two
+    /// CPUs busy.
     pub fn concurrent_freezes(&self) -> u32 {
         (self.cpus / 2).max(1)
     }
@@ -289,8 +295,9 @@ impl Capabilities {
     }
 }
 
-/// Whether the migration target's CRIU or kernel version is older than the source's. Only major and minor are
-/// compared, because they determine formats and features. An unknown version counts as the oldest.
+/// Whether the migration target's CRIU or kernel version is older than the source's. Only major and
+/// minor are compared, because they determine formats and features. An unknown version counts as
+/// the oldest.
 pub fn is_older(target: &str, source: &str) -> bool {
     release(target) < release(source)
 }
@@ -317,7 +324,9 @@ mod tests {
 
     #[test]
     fn versions_compare_by_major_and_minor() {
-        for (text, is) in [("4.2.1", (4, 2)), ("CRIU 3.17", (3, 17)), ("Version: 4", (4, 0)), ("", (0, 0))] {
+        for (text, is) in
+            [("4.2.1", (4, 2)), ("CRIU 3.17", (3, 17)), ("Version: 4", (4, 0)), ("", (0, 0))]
+        {
             assert_eq!(release(text), is, "{text}");
         }
         for (target, source, older) in [

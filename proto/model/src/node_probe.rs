@@ -83,8 +83,13 @@ impl TryFrom<String> for NodeProbe {
     type Error = String;
 
     fn try_from(text: String) -> Result<NodeProbe, String> {
-        let plain =
-            [NodeProbe::Disk, NodeProbe::Overlay, NodeProbe::Dns, NodeProbe::Forwarding, NodeProbe::Catalog];
+        let plain = [
+            NodeProbe::Disk,
+            NodeProbe::Overlay,
+            NodeProbe::Dns,
+            NodeProbe::Forwarding,
+            NodeProbe::Catalog,
+        ];
         let probe = match text.split_once(' ') {
             Some(("Link", network)) => network.parse().ok().map(NodeProbe::Link),
             Some(("SharedPath", path)) => Some(NodeProbe::SharedPath(path.into())),

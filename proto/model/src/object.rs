@@ -1,20 +1,24 @@
-//! Declarative objects: the kinds that are a name, labels and a spec. The replicated state stores all of them in
-//! one table, so a new kind needs no command, change or etag of its own.
+//! Declarative objects: the kinds that are a name, labels and a spec. The replicated state stores
+//! all of them in one table, so a new kind needs no command, change or etag of its own.
 
 pub mod backup;
 pub mod ip_pool;
 pub mod user;
 
+use std::collections::BTreeMap;
+
+use backup::{BackupResult, BackupScheduleSpec};
+use ip_pool::IpPoolSpec;
+use serde::{Deserialize, Serialize};
+use user::{Token, UserSpec};
+
 use crate::ingress::HostStatus;
 use crate::namespace::{self, NamespaceSpec};
 use crate::secret::{SecretId, SecretKind};
 use crate::selector::Labels;
-use crate::validate::{Violation, Violations, check_labels, check_namespace_spec, check_size, is_full_name};
-use backup::{BackupResult, BackupScheduleSpec};
-use ip_pool::IpPoolSpec;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use user::{Token, UserSpec};
+use crate::validate::{
+    Violation, Violations, check_labels, check_namespace_spec, check_size, is_full_name,
+};
 
 /// A workload `example` in a namespace `com` would take over that domain for all tasks.
 const RESERVED_NAMESPACES: [&str; 6] = ["arpa", "com", "io", "localhost", "net", "org"];
@@ -107,7 +111,9 @@ impl ObjectDefinition {
                     check_namespace_spec(&mut found.within("spec"), spec);
                     return check_namespace(&mut found.within("metadata"), name);
                 }
-                ObjectSpec::User(_) => return user::check_name(&mut found.within("metadata"), name),
+                ObjectSpec::User(_) => {
+                    return user::check_name(&mut found.within("metadata"), name);
+                }
                 ObjectSpec::IpPool(spec) => {
                     spec.check(&mut found.within("spec"));
                     found.check(
@@ -119,7 +125,8 @@ impl ObjectDefinition {
                 }
                 ObjectSpec::BackupSchedule(spec) => spec.check(&mut found.within("spec")),
             }
-            let problem = format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+            let problem =
+                format!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
             found.check(is_full_name(name), "metadata.name", problem);
         })
     }
@@ -127,14 +134,18 @@ impl ObjectDefinition {
     /// The secret in the field `spec.secret`, which must exist as long as the object does.
     pub fn secret(&self) -> Option<SecretId> {
         let short = &self.spec.as_backup_schedule()?.secret;
-        Some(SecretId { kind: SecretKind::Secret, name: namespace::moved(short, self.namespace()?) })
+        Some(SecretId {
+            kind: SecretKind::Secret,
+            name: namespace::moved(short, self.namespace()?),
+        })
     }
 
     pub fn key(&self) -> String {
         key(self.spec.kind(), &self.name)
     }
 
-    /// The namespace that the object is in. A namespace is in itself, and users and pools are in none.
+    /// The namespace that the object is in. A namespace is in itself, and users and pools are in
+    /// none.
     pub fn namespace(&self) -> Option<&str> {
         match self.spec {
             ObjectSpec::Namespace(_) => Some(&self.name),
@@ -147,7 +158,8 @@ impl ObjectDefinition {
 fn check_namespace(found: &mut Violations<'_>, name: &str) {
     found.check_name(name);
     let problem = format!(
-        "{name:?} is a top-level domain, which the namespace's DNS names would hide; choose another name"
+        "{name:?} is a top-level domain, which the namespace's DNS names would hide; choose \
+         another name"
     );
     found.check(!RESERVED_NAMESPACES.contains(&name), "name", problem);
 }

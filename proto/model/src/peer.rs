@@ -1,11 +1,13 @@
 //! The entries of a workload's `allowFrom`.
 
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
 use crate::ids::{IdError, WorkloadName, is_label};
 use crate::namespace;
 use crate::text::string_conversions;
-use serde::{Deserialize, Serialize};
-use std::fmt;
-use std::str::FromStr;
 
 /// Who may connect to a workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -13,7 +15,8 @@ use std::str::FromStr;
 pub enum Peer {
     /// `node`: host processes on the nodes.
     Nodes,
-    /// `web` or `web.shop`: the tasks of a workload, whose name is relative to the namespace of the rule.
+    /// `web` or `web.shop`: the tasks of a workload, whose name is relative to the namespace of the
+    /// rule.
     Workload(String),
     /// `namespace/shop`: all tasks in a namespace.
     Namespace(String),

@@ -1,16 +1,18 @@
-//! Placement rules and autoscaling settings. Manifests and the Raft log use the same field names for these
-//! types.
+//! Placement rules and autoscaling settings. Manifests and the Raft log use the same field names
+//! for these types.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use crate::duration;
 use crate::ids::WorkloadName;
 use crate::resources::CpuMillis;
 use crate::selector::Selector;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-/// Amounts of named resources, such as `gpu`, that the scheduler only counts, like Kubernetes extended
-/// resources.
+/// Amounts of named resources, such as `gpu`, that the scheduler only counts, like Kubernetes
+/// extended resources.
 pub type CountedResources = BTreeMap<String, u64>;
 
 /// Node affinity, and affinity and anti-affinity to other workloads.
@@ -20,12 +22,12 @@ pub struct Affinity {
     /// Rules about the node's labels.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<NodeAffinity>,
-    /// Workload affinity: the chosen node must run a task of each of these workloads. Workloads that run
-    /// nowhere are ignored.
+    /// Workload affinity: the chosen node must run a task of each of these workloads. Workloads
+    /// that run nowhere are ignored.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub with: BTreeSet<WorkloadName>,
-    /// Workload anti-affinity: the chosen node must run no task of these workloads. The rule is symmetric:
-    /// their tasks also avoid this workload's nodes.
+    /// Workload anti-affinity: the chosen node must run no task of these workloads. The rule is
+    /// symmetric: their tasks also avoid this workload's nodes.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub away_from: BTreeSet<WorkloadName>,
 }
@@ -43,7 +45,8 @@ pub struct NodeAffinity {
 }
 
 impl Affinity {
-    /// Whether there is an affinity (`with`) or anti-affinity (`awayFrom`) rule that refers to workloads.
+    /// Whether there is an affinity (`with`) or anti-affinity (`awayFrom`) rule that refers to
+    /// workloads.
     pub fn names_workloads(&self) -> bool {
         !self.with.is_empty() || !self.away_from.is_empty()
     }
@@ -65,8 +68,8 @@ impl Affinity {
 pub struct TopologySpread {
     /// The node label that defines the topology domains, such as `zone`.
     pub key: String,
-    /// Whether a task stays pending if placing it would make the task counts of the topology domains differ
-    /// by more than one.
+    /// Whether a task stays pending if placing it would make the task counts of the topology
+    /// domains differ by more than one.
     #[serde(default)]
     pub strict: bool,
 }

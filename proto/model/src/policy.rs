@@ -12,8 +12,8 @@ use crate::resources::MemoryBytes;
 /// In a list of tolerations or domains, allows all.
 pub const ANY: &str = "*";
 
-/// Binds the users who can't change it: those without a role in the whole cluster. `namespace.proto`
-/// describes the fields.
+/// Binds the users who can't change it: those without a role in the whole cluster.
+/// `namespace.proto` describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct NamespacePolicy {
@@ -38,7 +38,8 @@ pub struct PortRange {
 }
 
 impl NamespacePolicy {
-    /// The policy of a new namespace. Thirty such namespaces fit into the cluster's addresses and state.
+    /// The policy of a new namespace. Thirty such namespaces fit into the cluster's addresses and
+    /// state.
     pub const RESTRICTED: NamespacePolicy = NamespacePolicy {
         max_priority: 0,
         tolerations: BTreeSet::new(),
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn domain_allows_only_hosts_below_it() {
-        let policy = NamespacePolicy { domains: ["team.example.com".into()].into(), ..Default::default() };
+        let policy =
+            NamespacePolicy { domains: ["team.example.com".into()].into(), ..Default::default() };
 
         for host in ["team.example.com", "a.b.team.example.com", "*.team.example.com"] {
             assert!(policy.allows_host(host), "{host}");

@@ -1,17 +1,18 @@
-//! How a task's volumes are replicated. They are snapshotted together (a consistency group), so they share
-//! one policy.
+//! How a task's volumes are replicated. They are snapshotted together (a consistency group), so
+//! they share one policy.
+
+use std::time::Duration;
 
 use crate::spec::{Template, VolumeMount};
-use std::time::Duration;
 
 /// The strictest replication settings among a task's volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicationPolicy {
     /// Interval between the volume snapshots that are sent to the replica node.
     pub interval: Duration,
-    /// Maximum replication lag at which failover to a volume replica is automatic. Defaults to three
-    /// replication intervals plus one minute, because the lag also includes the transfer and the time until a
-    /// node is declared lost.
+    /// Maximum replication lag at which failover to a volume replica is automatic. Defaults to
+    /// three replication intervals plus one minute, because the lag also includes the transfer and
+    /// the time until a node is declared lost.
     pub max_lag: Duration,
 }
 
@@ -33,9 +34,11 @@ impl Template {
     /// The replication policy for all volumes of a task. `None` if no volume asks for a replica.
     pub fn replication(&self) -> Option<ReplicationPolicy> {
         let replicated = || self.volumes().filter(|volume| volume.replicas > 1);
-        let policy =
-            ReplicationPolicy::with_interval(replicated().map(|volume| volume.replication_interval).min()?);
-        let max_lag = replicated().filter_map(|volume| volume.max_lag).min().unwrap_or(policy.max_lag);
+        let policy = ReplicationPolicy::with_interval(
+            replicated().map(|volume| volume.replication_interval).min()?,
+        );
+        let max_lag =
+            replicated().filter_map(|volume| volume.max_lag).min().unwrap_or(policy.max_lag);
         Some(ReplicationPolicy { max_lag, ..policy })
     }
 }

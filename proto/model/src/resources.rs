@@ -1,16 +1,22 @@
-//! Quantities of CPU, memory and PIDs. Manifests, config files and the Raft log all use the same notation.
+//! Quantities of CPU, memory and PIDs. Manifests, config files and the Raft log all use the same
+//! notation.
 
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 /// A CPU quantity in millicores. Written `250m`, `1` or `1.5`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(try_from = "Scalar", into = "String")]
 pub struct CpuMillis(pub u64);
 
 /// Bytes of memory. Written `64Mi`, `1Gi`, `500M` or plain bytes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(try_from = "Scalar", into = "String")]
 pub struct MemoryBytes(pub u64);
 
@@ -92,7 +98,8 @@ impl FromStr for MemoryBytes {
 
 impl fmt::Display for MemoryBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let exact = UNITS[..4].iter().rev().find(|(_, unit)| self.0 > 0 && self.0.is_multiple_of(*unit));
+        let exact =
+            UNITS[..4].iter().rev().find(|(_, unit)| self.0 > 0 && self.0.is_multiple_of(*unit));
         match exact {
             Some((suffix, unit)) => f.pad(&format!("{}{suffix}", self.0 / unit)),
             None => f.pad(&self.0.to_string()),
@@ -199,14 +206,17 @@ mod tests {
         for (text, millis) in [("250m", 250), ("1", 1000), ("1.5", 1500), ("0.001", 1), ("0", 0)] {
             assert_eq!(text.parse::<CpuMillis>().unwrap().0, millis, "{text}");
         }
-        for bad in ["", "m", "-1", "1.", "1.0001", "1e3", " 1", "1 ", ".5", "99999999999999999999"] {
+        for bad in ["", "m", "-1", "1.", "1.0001", "1e3", " 1", "1 ", ".5", "99999999999999999999"]
+        {
             assert_eq!(bad.parse::<CpuMillis>().is_ok(), bad == "1.", "{bad}");
         }
     }
 
     #[test]
     fn parses_memory_quantities() {
-        for (text, bytes) in [("64Mi", 64 << 20), ("1.5Gi", 3 << 29), ("500M", 500_000_000), ("7", 7)] {
+        for (text, bytes) in
+            [("64Mi", 64 << 20), ("1.5Gi", 3 << 29), ("500M", 500_000_000), ("7", 7)]
+        {
             assert_eq!(text.parse::<MemoryBytes>().unwrap().0, bytes, "{text}");
         }
         for bad in ["", "Mi", "64mi", "-1", "1 Gi", "99999999Ti"] {
@@ -215,11 +225,13 @@ mod tests {
         assert_eq!(MemoryBytes(3 << 29).to_string(), "1536Mi");
     }
 
-    /// A quantity that is written to the log but can't be parsed back would put every scheduler into a crash
-    /// loop.
+    /// A quantity that is written to the log but can't be parsed back would put every scheduler
+    /// into a crash loop.
     #[test]
     fn quantities_round_trip() {
-        for amount in [0, 1, 999, 1000, 20_000_001_000_000_000, u64::MAX / 1000 + 1, u64::MAX - 1, u64::MAX] {
+        for amount in
+            [0, 1, 999, 1000, 20_000_001_000_000_000, u64::MAX / 1000 + 1, u64::MAX - 1, u64::MAX]
+        {
             assert_eq!(MemoryBytes(amount).to_string().parse(), Ok(MemoryBytes(amount)));
             assert_eq!(CpuMillis(amount).to_string().parse(), Ok(CpuMillis(amount)));
         }

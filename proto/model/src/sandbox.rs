@@ -1,7 +1,8 @@
 //! A container's security context, tmpfs mounts, and limits other than CPU and memory.
 
-use crate::resources::MemoryBytes;
 use serde::{Deserialize, Serialize};
+
+use crate::resources::MemoryBytes;
 
 /// Per-process resource limits (setrlimit(2)).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +44,8 @@ pub struct Tmpfs {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SecurityContext {
-    /// Whether set-user-ID bits and file capabilities have no effect (`PR_SET_NO_NEW_PRIVS`, prctl(2)).
+    /// Whether set-user-ID bits and file capabilities have no effect (`PR_SET_NO_NEW_PRIVS`,
+    /// prctl(2)).
     pub no_new_privileges: bool,
     /// Whether the container's root file system is read-only.
     pub read_only_root_filesystem: bool,

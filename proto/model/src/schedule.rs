@@ -1,21 +1,23 @@
 //! The times at which a `cron` workload runs.
 //!
-//! Schedules are evaluated only by the scheduler that proposes a command, and the Raft log stores the
-//! resulting times. Otherwise schedulers with different time zone databases could disagree.
+//! Schedules are evaluated only by the scheduler that proposes a command, and the Raft log stores
+//! the resulting times. Otherwise schedulers with different time zone databases could disagree.
 
-use crate::job::CronPolicy;
+use std::str::FromStr;
+
 use chrono::{DateTime, TimeZone, Utc};
 use chrono_tz::Tz;
 use croner::Cron;
-use std::str::FromStr;
+
+use crate::job::CronPolicy;
 
 /// Why a cron schedule is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScheduleError {
     /// The cron expression can't be parsed.
     #[error(
-        "invalid schedule {text:?}: expected minute, hour, day of month, month and day of week, such as \
-        \"30 3 * * *\", or @daily ({why})"
+        "invalid schedule {text:?}: expected minute, hour, day of month, month and day of week, \
+         such as \"30 3 * * *\", or @daily ({why})"
     )]
     Pattern {
         text: String,
@@ -49,8 +51,8 @@ impl Schedule {
         let zone = Tz::from_str(&policy.time_zone)
             .map_err(|_| ScheduleError::TimeZone { text: policy.time_zone.clone() })?;
         let schedule = Schedule { cron, zone };
-        // Any start time works: a schedule that matches at all recurs within the years that the search
-        // covers.
+        // Any start time works: a schedule that matches at all recurs within the years that the
+        // search covers.
         schedule.next(0).ok_or_else(|| ScheduleError::Never { text: text.clone() })?;
         Ok(schedule)
     }

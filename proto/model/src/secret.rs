@@ -1,17 +1,19 @@
 //! Secrets, configs and registry credentials, and how templates refer to them.
 //!
-//! All three kinds are stored the same way, so the code calls each of them a *secret*. A secret maps keys to
-//! values. The replicated state holds each value encrypted, with a *fingerprint* that distinguishes values
-//! without revealing them.
+//! All three kinds are stored the same way, so the code calls each of them a *secret*. A secret
+//! maps keys to values. The replicated state holds each value encrypted, with a *fingerprint* that
+//! distinguishes values without revealing them.
 //!
-//! A revision's template is *pinned* to the fingerprints that its values had when the revision was created,
-//! just as it is pinned to its image digest. A rollback therefore restores the old values.
+//! A revision's template is *pinned* to the fingerprints that its values had when the revision was
+//! created, just as it is pinned to its image digest. A rollback therefore restores the old values.
 
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Plaintext secret values, by key. They must never be written to the replicated state, a log, or a disk.
+use serde::{Deserialize, Serialize};
+
+/// Plaintext secret values, by key. They must never be written to the replicated state, a log, or a
+/// disk.
 pub type SecretEntries = BTreeMap<String, Vec<u8>>;
 
 /// Encrypted secret values, by key.
@@ -63,14 +65,14 @@ pub struct Secret {
     pub project: String,
     /// The secret's current values.
     pub values: SealedValues,
-    /// Previous versions of the secret's values that a workload revision or a checkpoint still refers to,
-    /// newest first.
+    /// Previous versions of the secret's values that a workload revision or a checkpoint still
+    /// refers to, newest first.
     pub previous: Vec<SealedValues>,
 }
 
 impl Secret {
-    /// The version of the secret whose fingerprint is recorded in the reference `source` (its `pin`). If none
-    /// matches, returns the newest version that has the referenced key.
+    /// The version of the secret whose fingerprint is recorded in the reference `source` (its
+    /// `pin`). If none matches, returns the newest version that has the referenced key.
     pub fn version(&self, source: &SecretRef) -> Option<&SealedValues> {
         let versions = || std::iter::once(&self.values).chain(&self.previous);
         let usable = || versions().filter(|values| source.fingerprint(values).is_some());
@@ -97,18 +99,19 @@ pub struct SealedValue {
     pub ciphertext: String,
     /// The number of the cluster key that has encrypted the value.
     pub key_number: u32,
-    /// A keyed hash of the secret value and of where it is stored. It distinguishes values without revealing
-    /// them.
+    /// A keyed hash of the secret value and of where it is stored. It distinguishes values without
+    /// revealing them.
     pub fingerprint: u64,
-    /// Whether the secret value can only be mounted as a file, not set as an environment variable; see
-    /// [`fits_variable`].
+    /// Whether the secret value can only be mounted as a file, not set as an environment variable;
+    /// see [`fits_variable`].
     pub needs_file: bool,
-    /// When the secret's key was set to this value, in Unix milliseconds. Used as the mounted file's
-    /// timestamp on every node.
+    /// When the secret's key was set to this value, in Unix milliseconds. Used as the mounted
+    /// file's timestamp on every node.
     pub changed_ms: u64,
 }
 
-/// Whether an environment variable can hold a value. Name and value must fit into 128 KiB (execve(2)).
+/// Whether an environment variable can hold a value. Name and value must fit into 128 KiB
+/// (execve(2)).
 pub fn fits_variable(value: &[u8]) -> bool {
     value.len() <= 127 << 10 && !value.contains(&0) && str::from_utf8(value).is_ok()
 }
@@ -119,8 +122,8 @@ pub struct SecretRef {
     pub id: SecretId,
     /// The key to use within the secret. `None` selects all keys.
     pub key: Option<String>,
-    /// The fingerprint (keyed hash) that pins a workload revision to one version of the secret. `None` in a
-    /// spec from a user.
+    /// The fingerprint (keyed hash) that pins a workload revision to one version of the secret.
+    /// `None` in a spec from a user.
     pub pin: Option<u64>,
 }
 
@@ -149,8 +152,8 @@ impl SecretRef {
         }
     }
 
-    /// The combined fingerprint (keyed hash) of the secret values that this reference selects. `None` if its
-    /// key is missing.
+    /// The combined fingerprint (keyed hash) of the secret values that this reference selects.
+    /// `None` if its key is missing.
     pub fn fingerprint(&self, values: &SealedValues) -> Option<u64> {
         self.select(values).map(|(_, value)| value.fingerprint).reduce(u64::wrapping_add)
     }

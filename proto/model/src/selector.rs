@@ -1,12 +1,16 @@
-//! Label selectors: `key=value`, `key!=value`, `key`, `!key`, `key in (a,b)`, `key notin (a,b)`, joined by commas.
+//! Label selectors: `key=value`, `key!=value`, `key`, `!key`, `key in (a,b)`, `key notin (a,b)`,
+//! joined by commas.
 
-use crate::text::string_conversions;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
-/// A label selector: a list of requirements that must all be met. An empty selector matches everything.
+use serde::{Deserialize, Serialize};
+
+use crate::text::string_conversions;
+
+/// A label selector: a list of requirements that must all be met. An empty selector matches
+/// everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Selector {
@@ -16,7 +20,9 @@ pub struct Selector {
 
 /// A part of a selector that can't be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid selector requirement {0:?}: expected key=value, key!=value, key, !key or key in (a,b)")]
+#[error(
+    "invalid selector requirement {0:?}: expected key=value, key!=value, key, !key or key in (a,b)"
+)]
 pub struct SelectorError(String);
 
 /// One condition on one label.
@@ -62,17 +68,23 @@ impl Selector {
 
     /// Like [`Selector::selects`], for labels that `value_of` computes on demand.
     pub fn selects_by(&self, value_of: impl Fn(&str) -> Option<String>) -> bool {
-        self.requirements.iter().all(|requirement| requirement.admits(value_of(&requirement.key).as_ref()))
+        self.requirements
+            .iter()
+            .all(|requirement| requirement.admits(value_of(&requirement.key).as_ref()))
     }
 
     /// Whether `value` meets the requirements for `key`.
     pub fn admits(&self, key: &str, value: &String) -> bool {
-        self.requirements.iter().all(|requirement| requirement.key != key || requirement.admits(Some(value)))
+        self.requirements
+            .iter()
+            .all(|requirement| requirement.key != key || requirement.admits(Some(value)))
     }
 
-    /// Splits the selector into its requirements for `key`, and the others. Both keep the whole text.
+    /// Splits the selector into its requirements for `key`, and the others. Both keep the whole
+    /// text.
     pub fn partition(self, key: &str) -> (Selector, Selector) {
-        let (own, others) = self.requirements.into_iter().partition(|requirement| requirement.key == key);
+        let (own, others) =
+            self.requirements.into_iter().partition(|requirement| requirement.key == key);
         (
             Selector { text: self.text.clone(), requirements: own },
             Selector { text: self.text, requirements: others },
@@ -85,14 +97,15 @@ impl Selector {
     }
 }
 
-/// Finds a label key whose requirements are unsatisfiable for a node that has the labels `fixed` and must
-/// match all `selectors`.
+/// Finds a label key whose requirements are unsatisfiable for a node that has the labels `fixed`
+/// and must match all `selectors`.
 pub(crate) fn contradiction<'a>(fixed: &Labels, selectors: &[&'a Selector]) -> Option<&'a String> {
     let all = || selectors.iter().flat_map(|selector| &selector.requirements);
     let can_hold = |key: &String| {
         let rules: Vec<_> = all().filter(|rule| rule.key == *key).collect();
         let holds = |value: Option<&String>| rules.iter().all(|rule| rule.admits(value));
-        let listed = rules.iter().find_map(|rule| rule.values.as_ref().filter(|_| !rule.is_negated));
+        let listed =
+            rules.iter().find_map(|rule| rule.values.as_ref().filter(|_| !rule.is_negated));
         match (fixed.get(key), listed) {
             (Some(value), _) => holds(Some(value)),
             (None, Some(values)) => values.iter().any(|value| holds(Some(value))),
@@ -125,7 +138,8 @@ impl Requirement {
 
     /// Whether this selector requirement is met when its label has `value`, or is absent if `None`.
     fn admits(&self, value: Option<&String>) -> bool {
-        let matches = value.is_some_and(|value| self.values.as_ref().is_none_or(|all| all.contains(value)));
+        let matches =
+            value.is_some_and(|value| self.values.as_ref().is_none_or(|all| all.contains(value)));
         matches != self.is_negated
     }
 }
@@ -163,7 +177,11 @@ mod tests {
             ("zone notin (a,b)", false),
             ("disk notin (ssd)", true),
         ] {
-            assert_eq!(Selector::from_str(selector).unwrap().selects(&labels), selected, "{selector:?}");
+            assert_eq!(
+                Selector::from_str(selector).unwrap().selects(&labels),
+                selected,
+                "{selector:?}"
+            );
         }
     }
 

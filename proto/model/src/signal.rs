@@ -5,11 +5,12 @@ const RTMIN: i32 = 34;
 const RTMAX: i32 = 64;
 
 const NAMES: [&str; 31] = [
-    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE",
-    "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ",
-    "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
+    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
+    "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
+    "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
 ];
-const ALIASES: [(&str, i32); 5] = [("IOT", 6), ("CLD", 17), ("POLL", 29), ("RTMIN", RTMIN), ("RTMAX", RTMAX)];
+const ALIASES: [(&str, i32); 5] =
+    [("IOT", 6), ("CLD", 17), ("POLL", 29), ("RTMIN", RTMIN), ("RTMAX", RTMAX)];
 
 /// Parses a signal such as `SIGTERM`, `TERM`, `15` or `SIGRTMIN+3` into its number.
 pub fn signal_number(text: &str) -> Option<i32> {
@@ -19,7 +20,8 @@ pub fn signal_number(text: &str) -> Option<i32> {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let offset = |prefix| name.strip_prefix(prefix)?.parse::<u8>().ok().map(i32::from);
-    let real_time = offset("RTMIN+").map(|up| RTMIN + up).or_else(|| Some(RTMAX - offset("RTMAX-")?));
+    let real_time =
+        offset("RTMIN+").map(|up| RTMIN + up).or_else(|| Some(RTMAX - offset("RTMAX-")?));
     let named = NAMES.into_iter().zip(1..).chain(ALIASES).find(|(known, _)| *known == name);
     named.map(|(_, number)| number).or(real_time.filter(|number| (RTMIN..=RTMAX).contains(number)))
 }

@@ -1,7 +1,12 @@
 //! What a workload runs, and how. [`crate::validate`] checks the values.
 //!
-//! The Raft log and its snapshots store these types as JSON. The field names that users write are defined in
-//! `proto/dray/v1/manifest.proto`.
+//! The Raft log and its snapshots store these types as JSON. The field names that users write are
+//! defined in `proto/dray/v1/manifest.proto`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 use crate::cpu::CpuBaseline;
 use crate::floating_ip::FloatingIpRequest;
@@ -14,13 +19,9 @@ use crate::placement::{Affinity, Autoscaling, CountedResources, TopologySpread};
 use crate::resources::{MemoryBytes, Quantities};
 use crate::sandbox::{IoLimits, SecurityContext, Tmpfs, Ulimits};
 use crate::secret::{OnChange, SecretFile, SecretRef};
+pub use crate::selector::Labels;
 use crate::update::UpdatePolicy;
 use crate::{duration, namespace};
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-
-pub use crate::selector::Labels;
 
 /// Long enough to correct an agent's configuration, or to restart a switch.
 const DEFAULT_LEASE: Duration = Duration::from_secs(120);
@@ -30,8 +31,8 @@ const DEFAULT_LEASE: Duration = Duration::from_secs(120);
 #[serde(rename_all = "camelCase")]
 pub struct WorkloadSpec<T = Template> {
     pub kind: WorkloadKind,
-    /// The desired number of tasks. For a job this equals its required number of completions; a daemon
-    /// instead has one task on each eligible node.
+    /// The desired number of tasks. For a job this equals its required number of completions; a
+    /// daemon instead has one task on each eligible node.
     pub replicas: u32,
     /// What each task runs.
     pub template: T,
@@ -41,7 +42,8 @@ pub struct WorkloadSpec<T = Template> {
     /// What happens to a task whose node is lost. See [`WorkloadSpec::node_loss`] for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_node_loss: Option<NodeLossPolicy>,
-    /// How long a task outlasts its node's agent or link. See [`WorkloadSpec::lease_ms`] for the default.
+    /// How long a task outlasts its node's agent or link. See [`WorkloadSpec::lease_ms`] for the
+    /// default.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
     pub lease: Option<Duration>,
     /// Settings for automatic periodic checkpoints.
@@ -50,8 +52,8 @@ pub struct WorkloadSpec<T = Template> {
     /// Rolling update settings.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub update: UpdatePolicy,
-    /// The disruption budget: how many tasks may be unavailable at once because of drains, updates and
-    /// rebalancing. `None` means no limit.
+    /// The disruption budget: how many tasks may be unavailable at once because of drains, updates
+    /// and rebalancing. `None` means no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<u32>,
     /// Job settings. Set for `job` and `cron` workloads, and for no others.
@@ -69,16 +71,16 @@ pub struct WorkloadSpec<T = Template> {
     /// How a client's connections are distributed over the tasks.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub session_affinity: SessionAffinity,
-    /// Whether connections to the workload go to running but unready tasks while no task is ready. Otherwise
-    /// they are refused.
+    /// Whether connections to the workload go to running but unready tasks while no task is ready.
+    /// Otherwise they are refused.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub unready_fallback: bool,
-    /// Host aliases that only the workload's own tasks can resolve. Each maps to a workload, a task or an
-    /// IPv4 address.
+    /// Host aliases that only the workload's own tasks can resolve. Each maps to a workload, a task
+    /// or an IPv4 address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_aliases: BTreeMap<String, String>,
-    /// Tasks with a higher priority are placed first, and preempt lower ones if no migration can free
-    /// capacity.
+    /// Tasks with a higher priority are placed first, and preempt lower ones if no migration can
+    /// free capacity.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub priority: i32,
     /// Scales `replicas` by CPU usage.
@@ -97,7 +99,8 @@ pub struct NetworkPolicy {
     /// Who may connect. `None` allows all.
     pub allow_from: Option<BTreeSet<Peer>>,
     pub egress: Egress,
-    /// Extra host names that the task can resolve. Each maps to a workload, a task or an IPv4 address.
+    /// Extra host names that the task can resolve. Each maps to a workload, a task or an IPv4
+    /// address.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_aliases: BTreeMap<String, String>,
 }
@@ -161,8 +164,8 @@ impl<T> WorkloadSpec<T> {
 }
 
 impl WorkloadSpec {
-    /// The network policy of the workload's tasks. `default_peer` stands in for a missing `allowFrom`. A workload
-    /// with routes admits the ingress.
+    /// The network policy of the workload's tasks. `default_peer` stands in for a missing
+    /// `allowFrom`. A workload with routes admits the ingress.
     pub fn network(&self, default_peer: Option<Peer>) -> NetworkPolicy {
         let peers = self.allow_from.clone().or(default_peer.map(|peer| [peer].into()));
         let ingress = (!self.ingress.is_empty()).then(|| Peer::Workload(ingress::WORKLOAD.into()));
@@ -173,8 +176,9 @@ impl WorkloadSpec {
         }
     }
 
-    /// Points the spec's references to secrets, configs and affinity partners into a namespace. They can't cross
-    /// namespaces, so a manifest has their short names, and the replicated state their full names.
+    /// Points the spec's references to secrets, configs and affinity partners into a namespace.
+    /// They can't cross namespaces, so a manifest has their short names, and the replicated state
+    /// their full names.
     #[must_use]
     pub fn in_namespace(mut self, name: &str) -> WorkloadSpec {
         let Affinity { with, away_from, .. } = &mut self.template.affinity;
@@ -208,8 +212,8 @@ impl WorkloadSpec {
         self
     }
 
-    /// The effective node loss policy. By default, a task with unreplicated volumes waits for its node. Any
-    /// other task restarts elsewhere, on its volume replicas if it has any.
+    /// The effective node loss policy. By default, a task with unreplicated volumes waits for its
+    /// node. Any other task restarts elsewhere, on its volume replicas if it has any.
     pub fn node_loss(&self) -> NodeLossPolicy {
         if self.kind == WorkloadKind::Daemon {
             return NodeLossPolicy::Wait;
@@ -297,14 +301,15 @@ pub struct Template {
     /// Whether the containers share a PID namespace.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub share_process_namespace: bool,
-    /// `None` stands for the cluster's default until the workload is applied, and for `native` afterwards.
+    /// `None` stands for the cluster's default until the workload is applied, and for `native`
+    /// afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu_baseline: Option<CpuBaseline>,
 }
 
 impl Template {
-    /// Whether tasks of this template can switch to the template `new` without a restart, which is the case
-    /// if only limits and policies differ.
+    /// Whether tasks of this template can switch to the template `new` without a restart, which is
+    /// the case if only limits and policies differ.
     pub fn can_update_in_place(&self, new: &Template) -> bool {
         self.updated_in_place(new) == *new
     }
@@ -320,7 +325,8 @@ impl Template {
         self.cpu_baseline = self.cpu_baseline.or(default.filter(|_| !has_systemd));
     }
 
-    /// The main container's stop signal, unless its image decides. SIGTERM would only make systemd reload itself.
+    /// The main container's stop signal, unless its image decides. SIGTERM would only make systemd
+    /// reload itself.
     pub fn effective_stop_signal(&self) -> Option<String> {
         self.stop_signal.clone().or_else(|| self.container().systemd.then(|| "SIGRTMIN+3".into()))
     }
@@ -330,9 +336,10 @@ impl Template {
         self.containers.iter().any(|container| !container.volumes.is_empty())
     }
 
-    /// Returns this template with those values from `to` that can change while a task runs: resources,
-    /// placement rules, volume sizes, ports, and the stop and restart settings. A volume's replica count is
-    /// fixed when the task starts, because the node must know what happens to the task on node loss.
+    /// Returns this template with those values from `to` that can change while a task runs:
+    /// resources, placement rules, volume sizes, ports, and the stop and restart settings. A
+    /// volume's replica count is fixed when the task starts, because the node must know what
+    /// happens to the task on node loss.
     #[must_use]
     pub fn updated_in_place(&self, to: &Template) -> Template {
         let mut template = Template {
@@ -349,18 +356,23 @@ impl Template {
             container.ports.clone_from(&to.ports);
             container.lifecycle.pre_stop.clone_from(&to.lifecycle.pre_stop);
             for volume in &mut container.volumes {
-                let is_same =
-                    |to: &&VolumeMount| (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path);
+                let is_same = |to: &&VolumeMount| {
+                    (&to.name, &to.mount_path) == (&volume.name, &volume.mount_path)
+                };
                 if let Some(to) = to.volumes.iter().find(is_same) {
-                    *volume =
-                        VolumeMount { replicas: volume.replicas, read_only: volume.read_only, ..to.clone() };
+                    *volume = VolumeMount {
+                        replicas: volume.replicas,
+                        read_only: volume.read_only,
+                        ..to.clone()
+                    };
                 }
             }
         }
         template
     }
 
-    /// The main container: the first one that is not an init container. Validation ensures that one exists.
+    /// The main container: the first one that is not an init container. Validation ensures that one
+    /// exists.
     pub fn container(&self) -> &Container {
         self.containers.iter().find(|container| !container.is_init).unwrap_or(&self.containers[0])
     }
@@ -406,8 +418,8 @@ pub struct Container {
     /// The probe for both readiness and liveness. Defaults to the image's HEALTHCHECK.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthcheck: Option<Health>,
-    /// The probe that decides whether the container gets traffic, in place of `healthcheck`. Its failure
-    /// never restarts the container.
+    /// The probe that decides whether the container gets traffic, in place of `healthcheck`. Its
+    /// failure never restarts the container.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readiness_probe: Option<Probe>,
     /// The probe that decides whether the container is restarted, in place of `healthcheck`.
@@ -418,7 +430,8 @@ pub struct Container {
     /// Whether this is an init container, which runs to completion before the others start.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_init: bool,
-    /// Whether PID 1 is an init process that forwards signals and reaps orphans, as with `docker run --init`.
+    /// Whether PID 1 is an init process that forwards signals and reaps orphans, as with
+    /// `docker run --init`.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub init: bool,
     /// Whether PID 1 is systemd, which manages a cgroup subtree of its own.
@@ -462,15 +475,20 @@ pub struct VolumeMount {
     pub name: String,
     pub mount_path: String,
     /// The size of the volume's file system. A volume can grow, but not shrink.
-    #[serde(default = "VolumeMount::default_size", skip_serializing_if = "VolumeMount::is_default_size")]
+    #[serde(
+        default = "VolumeMount::default_size",
+        skip_serializing_if = "VolumeMount::is_default_size"
+    )]
     pub size: MemoryBytes,
-    /// Number of nodes that store the volume. Replication is asynchronous, so the replica lags slightly.
+    /// Number of nodes that store the volume. Replication is asynchronous, so the replica lags
+    /// slightly.
     #[serde(
         default = "VolumeMount::default_replicas",
         skip_serializing_if = "VolumeMount::is_default_replicas"
     )]
     pub replicas: u32,
-    /// Interval between the volume snapshots that are sent to the node that holds the volume's replica.
+    /// Interval between the volume snapshots that are sent to the node that holds the volume's
+    /// replica.
     #[serde(
         default = "VolumeMount::default_replication_interval",
         skip_serializing_if = "VolumeMount::is_default_replication_interval",
@@ -484,8 +502,8 @@ pub struct VolumeMount {
     /// How much of a node's disk capacity the volume reserves. Defaults to its full size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserve: Option<MemoryBytes>,
-    /// Whether an empty volume is populated with the container image's files at the mount path before the
-    /// container starts.
+    /// Whether an empty volume is populated with the container image's files at the mount path
+    /// before the container starts.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub from_image: bool,
     /// Whether this container may only read the volume.
@@ -518,7 +536,10 @@ impl VolumeMount {
         *size == VolumeMount::default_size()
     }
 
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's skip_serializing_if gives a reference")]
+    #[expect(
+        clippy::trivially_copy_pass_by_ref,
+        reason = "serde's skip_serializing_if gives a reference"
+    )]
     fn is_default_replicas(copies: &u32) -> bool {
         *copies == VolumeMount::default_replicas()
     }
@@ -579,7 +600,8 @@ pub enum Protocol {
 /// A container's resource requests and limits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
-    /// Resources that the scheduler reserves for placement. A missing request defaults to the limit.
+    /// Resources that the scheduler reserves for placement. A missing request defaults to the
+    /// limit.
     #[serde(default)]
     pub requests: Quantities,
     /// Limits that the kernel enforces.
@@ -648,29 +670,29 @@ pub struct MigrationPolicy {
     pub mode: MigrationMode,
     #[serde(skip_serializing_if = "crate::is_default")]
     pub engine: MigrationEngine,
-    /// Desired maximum freeze time of a migration. Pre-copy ends, and the task is frozen, once the estimated
-    /// freeze time is below this budget.
+    /// Desired maximum freeze time of a migration. Pre-copy ends, and the task is frozen, once the
+    /// estimated freeze time is below this budget.
     #[serde(with = "duration")]
     pub downtime_budget: Duration,
     /// Hard limit on the freeze time; see [`crate::migration::MigrationParams::max_downtime_ms`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_downtime: Option<Duration>,
-    /// Maximum time from when a migration leaves the queue until the task is frozen. Without one, only
-    /// [`Self::STALL_TIMEOUT`] applies.
+    /// Maximum time from when a migration leaves the queue until the task is frozen. Without one,
+    /// only [`Self::STALL_TIMEOUT`] applies.
     #[serde(skip_serializing_if = "Option::is_none", with = "crate::job::optional")]
     pub timeout: Option<Duration>,
     /// What happens to a migration whose pre-copy has not converged when `timeout` expires.
     pub on_timeout: OnTimeout,
-    /// Bandwidth limit for migration traffic while the task is running, in bytes per second. `None` means
-    /// unlimited.
+    /// Bandwidth limit for migration traffic while the task is running, in bytes per second. `None`
+    /// means unlimited.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bandwidth: Option<MemoryBytes>,
-    /// How thoroughly restored processes are compared with the originals before a migration commits or a
-    /// restored checkpoint runs.
+    /// How thoroughly restored processes are compared with the originals before a migration commits
+    /// or a restored checkpoint runs.
     #[serde(skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
-    /// Whether the scheduler may migrate the tasks on its own to balance load. Does not affect drains and
-    /// `migrate`.
+    /// Whether the scheduler may migrate the tasks on its own to balance load. Does not affect
+    /// drains and `migrate`.
     pub automatic: bool,
     #[serde(skip_serializing_if = "crate::is_default")]
     pub fallback: MigrationFallback,
@@ -700,7 +722,8 @@ pub enum MigrationFallback {
     /// The task stays on its node.
     #[default]
     None,
-    /// The task restarts on another node, unless it has volumes. Failing that, a maintenance stops it meanwhile.
+    /// The task restarts on another node, unless it has volumes. Failing that, a maintenance stops
+    /// it meanwhile.
     Restart,
 }
 
@@ -732,13 +755,15 @@ pub struct MigrationOverrides {
     pub downtime_budget: Option<Duration>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_downtime: Option<Duration>,
-    /// Overrides how long a migration may take until the task is frozen; see [`MigrationPolicy::timeout`].
+    /// Overrides how long a migration may take until the task is frozen; see
+    /// [`MigrationPolicy::timeout`].
     pub timeout: Option<Duration>,
     /// Overrides what happens when a migration times out; see [`MigrationPolicy::on_timeout`].
     pub on_timeout: Option<OnTimeout>,
     /// Overrides the migration's bandwidth limit; see [`MigrationPolicy::bandwidth`].
     pub bandwidth: Option<MemoryBytes>,
-    /// Overrides how thoroughly the restored processes are verified; see [`MigrationPolicy::verify`].
+    /// Overrides how thoroughly the restored processes are verified; see
+    /// [`MigrationPolicy::verify`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub verify: Option<Verification>,
     /// Turns on [`MigrationPolicy::allow_file_renumbering`].
@@ -781,13 +806,13 @@ pub enum MigrationMode {
     /// Use the best migration mode that both the source and the target node support.
     #[default]
     Auto,
-    /// Copy memory and files while the task runs, then freeze it to copy the remainder. Fails if the nodes
-    /// don't support pre-copy.
+    /// Copy memory and files while the task runs, then freeze it to copy the remainder. Fails if
+    /// the nodes don't support pre-copy.
     PreCopy,
     /// Freeze the task, copy everything, then resume it on the target.
     StopCopy,
-    /// Copy once while the task runs, resume it on the target, then fetch the remaining memory. If the source
-    /// is lost before that completes, the task's memory is lost.
+    /// Copy once while the task runs, resume it on the target, then fetch the remaining memory. If
+    /// the source is lost before that completes, the task's memory is lost.
     PostCopy,
     /// Never migrate the tasks. A drain leaves them on their node and reports them.
     Never,
@@ -803,17 +828,17 @@ impl MigrationMode {
     }
 }
 
-/// What is compared between a migration's source and target while the task is frozen. A difference aborts the
-/// migration.
+/// What is compared between a migration's source and target while the task is frozen. A difference
+/// aborts the migration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verification {
-    /// Compare the kernel's state of the processes: credentials, memory mappings, file descriptors, sockets
-    /// and so on.
+    /// Compare the kernel's state of the processes: credentials, memory mappings, file descriptors,
+    /// sockets and so on.
     #[default]
     State,
-    /// Compare the process state, plus checksums of all memory, files and volumes. The migration's freeze
-    /// time grows with their size.
+    /// Compare the process state, plus checksums of all memory, files and volumes. The migration's
+    /// freeze time grows with their size.
     Contents,
 }
 
@@ -862,8 +887,8 @@ pub enum NodeLossPolicy {
 }
 
 impl NodeLossPolicy {
-    /// Whether the task may be restarted elsewhere once its node is lost. Such a task runs under a lease, so
-    /// that it can't run on two nodes at once.
+    /// Whether the task may be restarted elsewhere once its node is lost. Such a task runs under a
+    /// lease, so that it can't run on two nodes at once.
     pub fn is_leased(self) -> bool {
         match self {
             NodeLossPolicy::Restart | NodeLossPolicy::Restore => true,
@@ -886,8 +911,8 @@ impl Template {
         self.containers.iter().flat_map(Container::sources)
     }
 
-    /// Returns a copy of the template in which each secret reference is pinned to the secret version
-    /// (fingerprint) that `pin` returns for it.
+    /// Returns a copy of the template in which each secret reference is pinned to the secret
+    /// version (fingerprint) that `pin` returns for it.
     #[must_use]
     pub fn with_pins(&self, pin: impl Fn(&SecretRef, OnChange) -> Option<u64>) -> Template {
         let mut template = self.clone();
@@ -902,8 +927,8 @@ impl Template {
         template
     }
 
-    /// Returns a copy of the template whose secret references are not pinned to versions, as a user writes
-    /// it. It refers to the secrets' current values.
+    /// Returns a copy of the template whose secret references are not pinned to versions, as a user
+    /// writes it. It refers to the secrets' current values.
     #[must_use]
     pub fn without_pins(&self) -> Template {
         self.with_pins(|_, _| None)
@@ -912,8 +937,9 @@ impl Template {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn unknown_fields_are_ignored() {

@@ -1,12 +1,15 @@
-//! Tasks: their desired state, set by the scheduler, and their observed state, reported by their node.
+//! Tasks: their desired state, set by the scheduler, and their observed state, reported by their
+//! node.
+
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
 
 use crate::address::Mac;
 use crate::balancer::MigrationHistory;
 use crate::devices::DeviceRange;
 use crate::floating_ip::FloatingIp;
 use crate::ids::{CheckpointName, Epoch, MigrationId, NodeName, TaskId};
-use serde::{Deserialize, Serialize};
-use std::net::Ipv4Addr;
 
 /// One replica of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +30,8 @@ pub struct Task {
     pub epoch: Epoch,
     /// Whether the task should run or stop. Written by the planner.
     pub desired: DesiredState,
-    /// The Raft log index at which `desired` became `Stop`, or zero. Nodes confirm that they have seen it.
+    /// The Raft log index at which `desired` became `Stop`, or zero. Nodes confirm that they have
+    /// seen it.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub stop_index: u64,
     /// The task's status, written from the owning node's reports.
@@ -36,16 +40,16 @@ pub struct Task {
     pub migration: Option<MigrationId>,
     /// When the task's slot (its ordinal in the workload) was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// The checkpoint to restore the container from on its current placement, instead of starting it from its
-    /// container image. Cleared once the task has run.
+    /// The checkpoint to restore the container from on its current placement, instead of starting
+    /// it from its container image. Cleared once the task has run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<CheckpointName>,
-    /// The checkpoint after which the task was stopped. The task is not placed again until a checkpoint is
-    /// restored.
+    /// The checkpoint after which the task was stopped. The task is not placed again until a
+    /// checkpoint is restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub suspended: Option<CheckpointName>,
-    /// Whether a user has paused the task. Set by the user's request, and cleared when the current run of the
-    /// container ends.
+    /// Whether a user has paused the task. Set by the user's request, and cleared when the current
+    /// run of the container ends.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
     /// A summary of the task's past migrations, used when planning migrations to balance load.
@@ -62,10 +66,11 @@ impl Task {
         Mac::of(self.ip)
     }
 
-    /// Whether a user's pause of the task still applies, given its earlier state `before`: the same processes
-    /// still exist and are meant to keep running.
+    /// Whether a user's pause of the task still applies, given its earlier state `before`: the same
+    /// processes still exist and are meant to keep running.
     pub fn keeps_pause_of(&self, before: &Task) -> bool {
-        let is_same_run = (self.epoch, self.observed.restarts) == (before.epoch, before.observed.restarts);
+        let is_same_run =
+            (self.epoch, self.observed.restarts) == (before.epoch, before.observed.restarts);
         is_same_run
             && self.desired == DesiredState::Run
             && matches!(self.observed.phase, TaskPhase::Running | TaskPhase::Unknown)
@@ -93,24 +98,26 @@ pub struct TaskStatus {
     pub restarts: u32,
     /// How the task's container last exited.
     pub last_exit: Option<Exit>,
-    /// Whether the task is running but not ready; `message` gives the reason. See [`crate::health`].
+    /// Whether the task is running but not ready; `message` gives the reason. See
+    /// [`crate::health`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unready: bool,
     /// Per-container status, for multi-container tasks only.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub containers: Vec<ContainerStatus>,
-    /// Whether the node has frozen the task because a user paused it. A paused task is also unready.
+    /// Whether the node has frozen the task because a user paused it. A paused task is also
+    /// unready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
-    /// When the task last became ready or unready, restarted, or changed revision, in Unix milliseconds on
-    /// the schedulers' clock. Zero if no transition was recorded.
+    /// When the task last became ready or unready, restarted, or changed revision, in Unix
+    /// milliseconds on the schedulers' clock. Zero if no transition was recorded.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub last_transition_ms: u64,
     /// How a migration or a checkpoint currently affects the task.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub transfer_phase: TransferPhase,
-    /// When the task will be restarted, in Unix milliseconds on its node's clock. Zero if no restart is
-    /// pending.
+    /// When the task will be restarted, in Unix milliseconds on its node's clock. Zero if no
+    /// restart is pending.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub retry_ms: u64,
     #[serde(default, skip_serializing_if = "crate::is_default")]
@@ -129,14 +136,15 @@ pub enum Migratability {
     Blocked(String),
 }
 
-/// How a migration or a checkpoint currently affects a running task. For display only; no decision depends on
-/// it.
+/// How a migration or a checkpoint currently affects a running task. For display only; no decision
+/// depends on it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TransferPhase {
     /// No migration or checkpoint is affecting the task.
     #[default]
     Idle,
-    /// The task is running while its memory is being copied (pre-copy), and may be frozen at any moment.
+    /// The task is running while its memory is being copied (pre-copy), and may be frozen at any
+    /// moment.
     Copying,
     /// The task is frozen for a migration or a checkpoint.
     Frozen,
@@ -145,16 +153,23 @@ pub enum TransferPhase {
 impl TaskStatus {
     /// The status of a task that is not placed on any node.
     pub fn pending(since_ms: u64, message: impl Into<String>) -> TaskStatus {
-        TaskStatus { phase: TaskPhase::Pending, since_ms, message: message.into(), ..TaskStatus::default() }
+        TaskStatus {
+            phase: TaskPhase::Pending,
+            since_ms,
+            message: message.into(),
+            ..TaskStatus::default()
+        }
     }
 
-    /// Whether a task is ready or once was. A working task can become unready, for example while its database is
-    /// down.
+    /// Whether a task is ready or once was. A working task can become unready, for example while
+    /// its database is down.
     pub fn has_been_ready(&self) -> bool {
-        // The start time comes from the node's clock, and the readiness transition time from the scheduler's.
+        // The start time comes from the node's clock, and the readiness transition time from the
+        // scheduler's.
         const CLOCK_SKEW_MS: u64 = 2000;
         let TaskStatus { phase, since_ms, last_transition_ms, .. } = *self;
-        self.is_ready() || (phase == TaskPhase::Running && last_transition_ms > since_ms + CLOCK_SKEW_MS)
+        self.is_ready()
+            || (phase == TaskPhase::Running && last_transition_ms > since_ms + CLOCK_SKEW_MS)
     }
 
     /// Whether the task is running and ready to serve.
@@ -202,8 +217,8 @@ pub struct Exit {
     pub signal: i32,
     /// Whether the kernel's OOM killer terminated the container.
     pub oom_killed: bool,
-    /// Whether the OOM kill happened because the node ran out of memory, not because of the container's own
-    /// limit.
+    /// Whether the OOM kill happened because the node ran out of memory, not because of the
+    /// container's own limit.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub node_oom: bool,
     /// When the container exited, in Unix milliseconds.

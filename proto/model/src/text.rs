@@ -1,7 +1,7 @@
 //! Types that are serialized as their text form.
 
-/// Implements the conversions that `#[serde(try_from = "String", into = "String")]` needs, from a type's
-/// `FromStr` and `Display`.
+/// Implements the conversions that `#[serde(try_from = "String", into = "String")]` needs, from a
+/// type's `FromStr` and `Display`.
 macro_rules! string_conversions {
     ($type:ident) => {
         impl TryFrom<String> for $type {

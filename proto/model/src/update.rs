@@ -1,10 +1,12 @@
 //! Rolling updates and revision history.
 
-use crate::duration;
-use crate::ids::TaskId;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::duration;
+use crate::ids::TaskId;
 
 /// Number of revisions kept in a workload's history.
 pub const REVISIONS_KEPT: usize = 10;
@@ -14,8 +16,8 @@ pub const REVISIONS_KEPT: usize = 10;
 #[serde(default, rename_all = "camelCase")]
 pub struct UpdatePolicy {
     pub order: UpdateOrder,
-    /// How many tasks a rolling update may make unavailable at once. With [`UpdateOrder::StartFirst`], the
-    /// number of surge tasks instead.
+    /// How many tasks a rolling update may make unavailable at once. With
+    /// [`UpdateOrder::StartFirst`], the number of surge tasks instead.
     pub parallelism: u32,
     /// How long a new task must stay ready, without a restart, before the next one is replaced.
     #[serde(with = "duration")]
@@ -68,8 +70,8 @@ pub struct Rollout {
     /// The revision to roll back to if the update fails. `None` if no revision has worked yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<u64>,
-    /// When the rolling update started or was last resumed, in Unix milliseconds on the schedulers' clock.
-    /// Task failures before this time are ignored.
+    /// When the rolling update started or was last resumed, in Unix milliseconds on the schedulers'
+    /// clock. Task failures before this time are ignored.
     pub since_ms: u64,
     /// Whether the update is paused until a user resumes it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -88,7 +90,8 @@ pub struct Revision {
     pub origin: RevisionOrigin,
     /// The main container's image, as the user wrote it.
     pub image: String,
-    /// Image references of the sidecars and init containers, as the user wrote them, by container name.
+    /// Image references of the sidecars and init containers, as the user wrote them, by container
+    /// name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secondary_images: BTreeMap<String, String>,
     /// Why the rollout of this revision failed, if it did.

@@ -1,14 +1,16 @@
-//! Resource usage of tasks as agents measure it, with three hours of history per task. Usage is never written
-//! to the Raft log.
+//! Resource usage of tasks as agents measure it, with three hours of history per task. Usage is
+//! never written to the Raft log.
 //!
-//! The leader and the agent both keep a task's [`UsageHistory`], so that a new leader can recover it from the
-//! agent.
+//! The leader and the agent both keep a task's [`UsageHistory`], so that a new leader can recover
+//! it from the agent.
+
+use std::collections::BTreeMap;
 
 use crate::ids::TaskId;
 use crate::resources::ResourceAmounts;
-use std::collections::BTreeMap;
 
-/// Interval between an agent's usage reports, in milliseconds. Agents report more often while memory is low.
+/// Interval between an agent's usage reports, in milliseconds. Agents report more often while
+/// memory is low.
 pub const REPORT_INTERVAL_MS: u64 = 10_000;
 
 /// Number of ten-second buckets in a task's CPU usage history: one minute, plus the current bucket.
@@ -21,16 +23,17 @@ const HISTORY_MS: u64 = COARSE_SLOTS as u64 * COARSE_SLOT_MS;
 /// The number of samples in a [`DemandSeries`].
 pub const SAMPLES: usize = 2 + COARSE_SLOTS;
 
-/// A task's CPU demand over time in cores, newest first: two 30-second samples, then three hours in steps of
-/// five minutes.
+/// A task's CPU demand over time in cores, newest first: two 30-second samples, then three hours in
+/// steps of five minutes.
 pub type DemandSeries = [f32; SAMPLES];
 
-/// The CPU utilization at which a node counts as saturated, so its tasks may demand more than they get.
+/// The CPU utilization at which a node counts as saturated, so its tasks may demand more than they
+/// get.
 pub const SATURATION_THRESHOLD: f32 = 0.95;
 /// The CPU pressure (PSI), in per mille, at which a task counts as waiting for CPU.
 const WAITING_PERMILLE: u32 = 100;
-/// Estimated ratio of demand to usage for a task that waits for CPU on a saturated node. The real demand
-/// can't be measured. With a larger factor, noise near saturation would trigger migrations.
+/// Estimated ratio of demand to usage for a task that waits for CPU on a saturated node. The real
+/// demand can't be measured. With a larger factor, noise near saturation would trigger migrations.
 pub const UNMET_DEMAND_FACTOR: f32 = 1.05;
 
 /// One task's resource usage since its node's last report.
@@ -38,17 +41,18 @@ pub const UNMET_DEMAND_FACTOR: f32 = 1.05;
 pub struct TaskUsage {
     /// CPU usage in millicores.
     pub cpu_millis: u64,
-    /// Share of time in which the task was stalled on CPU (PSI "some"). `None` if the kernel does not report
-    /// it.
+    /// Share of time in which the task was stalled on CPU (PSI "some"). `None` if the kernel does
+    /// not report it.
     pub cpu_pressure_permille: Option<u32>,
     /// Share of time in which the task was stalled on memory.
     pub memory_pressure_permille: Option<u32>,
-    /// Whether the task runs at its own CPU limit, so that migrating it to another node would not give it
-    /// more CPU.
+    /// Whether the task runs at its own CPU limit, so that migrating it to another node would not
+    /// give it more CPU.
     pub is_at_limit: bool,
     /// Memory usage excluding inactive page cache, as `kubectl top` shows it.
     pub working_set_bytes: u64,
-    /// Memory usage excluding all page cache. The kernel can free this memory only by killing processes.
+    /// Memory usage excluding all page cache. The kernel can free this memory only by killing
+    /// processes.
     pub unreclaimable_bytes: u64,
     /// The space in use on the task's volumes.
     pub volume_bytes: u64,
@@ -72,7 +76,8 @@ impl NodeUsage {
     }
 
     fn clamp_field(&mut self, most: u64, field: fn(&mut TaskUsage) -> &mut u64) {
-        let mut all: Vec<&mut u64> = self.tasks.values_mut().chain([&mut self.other]).map(field).collect();
+        let mut all: Vec<&mut u64> =
+            self.tasks.values_mut().chain([&mut self.other]).map(field).collect();
         let sum: u128 = all.iter().map(|value| u128::from(**value)).sum();
         for value in all.iter_mut().filter(|_| sum > u128::from(most)) {
             **value = u64::try_from(u128::from(**value) * u128::from(most) / sum).unwrap_or(most);
@@ -122,18 +127,23 @@ impl UsageHistories {
     pub fn record(&mut self, usage: &NodeUsage, capacity: ResourceAmounts, now_ms: u64) {
         let is_saturated = usage.is_saturated(capacity);
         for (task, used) in &usage.tasks {
-            let history = self.tasks.entry(task.clone()).or_insert_with(|| UsageHistory::before(now_ms));
+            let history =
+                self.tasks.entry(task.clone()).or_insert_with(|| UsageHistory::before(now_ms));
             history.record(*used, is_saturated, now_ms);
         }
-        self.other.get_or_insert_with(|| UsageHistory::before(now_ms)).record(usage.other, false, now_ms);
+        self.other.get_or_insert_with(|| UsageHistory::before(now_ms)).record(
+            usage.other,
+            false,
+            now_ms,
+        );
     }
 }
 
 /// One task's CPU and memory usage over the last three hours.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UsageHistory {
-    /// The task's CPU demand in cores per ten-second bucket, newest first. Buckets are aligned to the wall
-    /// clock, so that those of different tasks can be summed.
+    /// The task's CPU demand in cores per ten-second bucket, newest first. Buckets are aligned to
+    /// the wall clock, so that those of different tasks can be summed.
     fine: [f32; FINE_SLOTS],
     coarse: [f32; COARSE_SLOTS],
     /// The time of the last usage sample, in Unix milliseconds.
@@ -155,9 +165,14 @@ impl UsageHistory {
         UsageHistory::from_slots(&[], 0, 0, now_ms.saturating_sub(REPORT_INTERVAL_MS))
     }
 
-    /// Rebuilds a task's usage history from the CPU demand buckets that another daemon exported with
-    /// [`UsageHistory::slots`]. Missing buckets are zero.
-    pub fn from_slots(cpu_millis: &[u32], span_ms: u64, peak_bytes: u64, at_ms: u64) -> UsageHistory {
+    /// Rebuilds a task's usage history from the CPU demand buckets that another daemon exported
+    /// with [`UsageHistory::slots`]. Missing buckets are zero.
+    pub fn from_slots(
+        cpu_millis: &[u32],
+        span_ms: u64,
+        peak_bytes: u64,
+        at_ms: u64,
+    ) -> UsageHistory {
         let cores = |at: usize| cpu_millis.get(at).map_or(0.0, |millis| *millis as f32 / 1000.0);
         UsageHistory {
             fine: std::array::from_fn(cores),
@@ -186,11 +201,12 @@ impl UsageHistory {
         self.peak_bytes = self.peak_bytes.min(capacity.memory_bytes);
     }
 
-    /// Records the task's usage since the last sample. `is_saturated` says whether the node's CPUs are fully
-    /// used ([`NodeUsage::is_saturated`]).
+    /// Records the task's usage since the last sample. `is_saturated` says whether the node's CPUs
+    /// are fully used ([`NodeUsage::is_saturated`]).
     pub fn record(&mut self, usage: TaskUsage, is_saturated: bool, now_ms: u64) {
         let waits = usage.cpu_pressure_permille.is_none_or(|pressure| pressure >= WAITING_PERMILLE);
-        let factor = if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND_FACTOR } else { 1.0 };
+        let factor =
+            if is_saturated && waits && !usage.is_at_limit { UNMET_DEMAND_FACTOR } else { 1.0 };
         let cores = factor * usage.cpu_millis as f32 / 1000.0;
         fill(&mut self.fine, FINE_SLOT_MS, self.at_ms..now_ms, cores);
         fill(&mut self.coarse, COARSE_SLOT_MS, self.at_ms..now_ms, cores);
@@ -199,15 +215,18 @@ impl UsageHistory {
             let grown = usage.unreclaimable_bytes.saturating_sub(self.last.unreclaimable_bytes);
             self.growth_bytes_per_s = grown.saturating_mul(1000) / elapsed_ms.max(1000);
         }
-        if usage.working_set_bytes >= self.peak_bytes || now_ms.saturating_sub(self.peak_at_ms) > HISTORY_MS {
+        if usage.working_set_bytes >= self.peak_bytes
+            || now_ms.saturating_sub(self.peak_at_ms) > HISTORY_MS
+        {
             self.peak_bytes = usage.working_set_bytes;
             self.peak_at_ms = now_ms;
         }
-        (self.at_ms, self.span_ms, self.last) = (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
+        (self.at_ms, self.span_ms, self.last) =
+            (now_ms, (self.span_ms + elapsed_ms).min(HISTORY_MS), usage);
     }
 
-    /// The task's CPU demand over time, as of `now_ms`. Samples from before the usage history starts are
-    /// filled with the mean.
+    /// The task's CPU demand over time, as of `now_ms`. Samples from before the usage history
+    /// starts are filled with the mean.
     pub fn series(&self, now_ms: u64) -> DemandSeries {
         let known = self.known_slots();
         let mean_cores = mean(known);
@@ -221,11 +240,12 @@ impl UsageHistory {
         series
     }
 
-    /// Mean CPU demand in the half minute before the last sample (`nth` = 0), or in the half minute before
-    /// that (`nth` = 1).
+    /// Mean CPU demand in the half minute before the last sample (`nth` = 0), or in the half minute
+    /// before that (`nth` = 1).
     fn half_minute(&self, nth: usize) -> f32 {
         // The remainder of the current bucket is filled in from the previous bucket; see `fill`.
-        let ahead = (self.at_ms.next_multiple_of(FINE_SLOT_MS) - self.at_ms) as f32 / FINE_SLOT_MS as f32;
+        let ahead =
+            (self.at_ms.next_multiple_of(FINE_SLOT_MS) - self.at_ms) as f32 / FINE_SLOT_MS as f32;
         let slots = &self.fine[3 * nth..];
         let overlap = self.fine[if nth == 0 { 1 } else { 3 }];
         ((slots[0] + slots[1] + slots[2] + ahead * (slots[3] - overlap)) / 3.0).max(0.0)
@@ -262,9 +282,9 @@ fn mean(values: &[f32]) -> f32 {
     values.iter().sum::<f32>() / values.len() as f32
 }
 
-/// Records `value` in the time buckets of a usage history that `period` covers. A new bucket starts as a copy
-/// of the previous one, and holds the exact mean once it is complete. A short spike therefore weighs the same
-/// at the start of a bucket as at its end.
+/// Records `value` in the time buckets of a usage history that `period` covers. A new bucket starts
+/// as a copy of the previous one, and holds the exact mean once it is complete. A short spike
+/// therefore weighs the same at the start of a bucket as at its end.
 fn fill(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f32) {
     let mut at_ms = period.start.max(period.end.saturating_sub(slot_ms * (slots.len() as u64 + 1)));
     while at_ms < period.end {
@@ -272,7 +292,8 @@ fn fill(slots: &mut [f32], slot_ms: u64, period: std::ops::Range<u64>, value: f3
             slots.copy_within(..slots.len() - 1, 1);
         }
         let end_ms = period.end.min((at_ms / slot_ms + 1) * slot_ms);
-        slots[0] = (slots[0] + (value - slots[1]) * (end_ms - at_ms) as f32 / slot_ms as f32).max(0.0);
+        slots[0] =
+            (slots[0] + (value - slots[1]) * (end_ms - at_ms) as f32 / slot_ms as f32).max(0.0);
         at_ms = end_ms;
     }
 }

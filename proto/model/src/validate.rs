@@ -1,5 +1,5 @@
-//! Semantic validation of workload specs. Every violation names the field by its manifest path, and explains
-//! how to fix it.
+//! Semantic validation of workload specs. Every violation names the field by its manifest path, and
+//! explains how to fix it.
 
 mod health;
 mod ingress;
@@ -11,9 +11,16 @@ mod sandbox;
 mod secrets;
 mod size;
 
+use std::collections::BTreeSet;
+use std::fmt::{self, Display};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use humantime::format_duration;
 pub use kinds::schedule_violations;
 pub(crate) use namespaces::check_namespace_spec;
 pub use secrets::{SECRET_BYTES_MAX, SECRET_KEYS_MAX, secret_violations};
+use serde::{Deserialize, Serialize};
 pub(crate) use size::check_size;
 
 use crate::floating_ip::FloatingIpRequest;
@@ -24,12 +31,6 @@ use crate::selector::Labels;
 use crate::signal::signal_number;
 use crate::spec::{Container, MigrationPolicy, Template, VolumeMount, WorkloadKind, WorkloadSpec};
 use crate::update::{UpdateOrder, UpdatePolicy};
-use humantime::format_duration;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::fmt::{self, Display};
-use std::ops::RangeInclusive;
-use std::time::Duration;
 
 /// Maximum number of replicas of a workload.
 pub const REPLICAS_MAX: u32 = 10_000;
@@ -69,14 +70,18 @@ impl Display for Violation {
 
 /// Collects the violations in the fields of one object of a manifest.
 pub(crate) struct Violations<'a> {
-    /// What is prepended to field names: the object's path and a dot, or nothing for the manifest's root.
+    /// What is prepended to field names: the object's path and a dot, or nothing for the manifest's
+    /// root.
     prefix: String,
     all: &'a mut Vec<Violation>,
 }
 
 impl Violations<'_> {
     /// Returns the violations that `validate` finds.
-    pub(crate) fn collect(prefix: &str, validate: impl FnOnce(&mut Violations<'_>)) -> Vec<Violation> {
+    pub(crate) fn collect(
+        prefix: &str,
+        validate: impl FnOnce(&mut Violations<'_>),
+    ) -> Vec<Violation> {
         let mut all = Vec::new();
         validate(&mut Violations { prefix: prefix.into(), all: &mut all });
         all
@@ -88,10 +93,14 @@ impl Violations<'_> {
     }
 
     pub(crate) fn add(&mut self, field: impl Display, problem: impl Display) {
-        self.all.push(Violation { field: format!("{}{field}", self.prefix), problem: problem.to_string() });
+        self.all.push(Violation {
+            field: format!("{}{field}", self.prefix),
+            problem: problem.to_string(),
+        });
     }
 
-    /// Most checks pass, so `field` and `problem` should come from `format_args!`, which formats nothing yet.
+    /// Most checks pass, so `field` and `problem` should come from `format_args!`, which formats
+    /// nothing yet.
     pub(crate) fn check(&mut self, is_valid: bool, field: impl Display, problem: impl Display) {
         if !is_valid {
             self.add(field, problem);
@@ -99,17 +108,31 @@ impl Violations<'_> {
     }
 
     pub(crate) fn check_name(&mut self, name: &str) {
-        let problem = format_args!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
+        let problem =
+            format_args!("invalid name {name:?}: must be 1 to 63 characters of a-z, 0-9 and '-'");
         self.check(is_label(name), "name", problem);
     }
 
-    fn check_range<T: PartialOrd + Display>(&mut self, field: &str, value: T, range: RangeInclusive<T>) {
+    fn check_range<T: PartialOrd + Display>(
+        &mut self,
+        field: &str,
+        value: T,
+        range: RangeInclusive<T>,
+    ) {
         if !range.contains(&value) {
-            self.add(field, format!("{value} is out of range: use {} to {}", range.start(), range.end()));
+            self.add(
+                field,
+                format!("{value} is out of range: use {} to {}", range.start(), range.end()),
+            );
         }
     }
 
-    pub(crate) fn check_duration(&mut self, field: &str, value: Duration, range: RangeInclusive<Duration>) {
+    pub(crate) fn check_duration(
+        &mut self,
+        field: &str,
+        value: Duration,
+        range: RangeInclusive<Duration>,
+    ) {
         if !range.contains(&value) {
             let [text, least, most] = [value, *range.start(), *range.end()].map(format_duration);
             self.add(field, format!("{text} is out of range: use {least} to {most}"));
@@ -138,8 +161,8 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
         }
 
         // Task ids append a dash and up to ten digits, and must be valid host names.
-        let rule =
-            "must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit";
+        let rule = "must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a \
+                    letter or digit";
         let is_valid = is_full_name(name) && namespace::short(name).len() <= 52;
         found.check(is_valid, "metadata.name", format_args!("invalid name {name:?}: {rule}"));
         check_labels(&mut found.within("metadata.labels"), labels);
@@ -169,14 +192,15 @@ pub fn violations(name: &str, labels: &Labels, spec: &WorkloadSpec) -> Vec<Viola
 fn check_hosts(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     let is_part = |part: &str| (1..=63).contains(&part.len()) && part.bytes().all(is_label_byte);
     for (name, meaning) in &spec.host_aliases {
-        let is_name = name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
+        let is_name =
+            name.len() <= 253 && name.split('.').all(is_part) && *name == name.to_lowercase();
         found.check(
             is_name,
             name,
             format_args!("invalid host name {name:?}: use a-z, 0-9, '-', '_' and '.'"),
         );
-        let is_known =
-            meaning.parse::<WorkloadName>().is_ok() || meaning.parse::<std::net::Ipv4Addr>().is_ok();
+        let is_known = meaning.parse::<WorkloadName>().is_ok()
+            || meaning.parse::<std::net::Ipv4Addr>().is_ok();
         found.check(
             is_known,
             name,
@@ -187,10 +211,16 @@ fn check_hosts(found: &mut Violations<'_>, spec: &WorkloadSpec) {
 
 fn check_floating_ip(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     let Some(request) = &spec.floating_ip else { return };
-    found.check(spec.kind == WorkloadKind::Service, "spec.floatingIP", "is only for the type `service`");
-    let has_several =
-        spec.replicas > 1 || spec.autoscaling.is_some() || spec.update.order == UpdateOrder::StartFirst;
-    let problem = "one address can't serve several tasks; use `auto`, or one replica without `startFirst` and `autoscaling`";
+    found.check(
+        spec.kind == WorkloadKind::Service,
+        "spec.floatingIP",
+        "is only for the type `service`",
+    );
+    let has_several = spec.replicas > 1
+        || spec.autoscaling.is_some()
+        || spec.update.order == UpdateOrder::StartFirst;
+    let problem = "one address can't serve several tasks; use `auto`, or one replica without \
+                   `startFirst` and `autoscaling`";
     found.check(
         !(has_several && matches!(request, FloatingIpRequest::Address(_))),
         "spec.floatingIP",
@@ -202,8 +232,10 @@ fn check_update(found: &mut Violations<'_>, policy: UpdatePolicy) {
     found.check_range("parallelism", policy.parallelism, 1..=REPLICAS_MAX);
     found.check_duration("minReady", policy.min_ready, Duration::ZERO..=HOUR);
     found.check_duration("progressDeadline", policy.progress_deadline, SECOND..=DAY);
-    let problem =
-        format_args!("must be less than progressDeadline ({})", format_duration(policy.progress_deadline));
+    let problem = format_args!(
+        "must be less than progressDeadline ({})",
+        format_duration(policy.progress_deadline)
+    );
     found.check(policy.min_ready < policy.progress_deadline, "minReady", problem);
 }
 
@@ -235,14 +267,23 @@ fn check_policy(found: &mut Violations<'_>, policy: &MigrationPolicy) {
 fn check_template(root: &mut Violations<'_>, template: &Template) {
     multi_container::check_containers(root, template);
     let found = &mut root.within("spec.template");
-    found.check_duration("terminationGracePeriod", template.termination_grace_period, Duration::ZERO..=HOUR);
+    found.check_duration(
+        "terminationGracePeriod",
+        template.termination_grace_period,
+        Duration::ZERO..=HOUR,
+    );
     let restart = &template.restart;
     let least = Duration::from_millis(10);
     found.check_duration("restart.backoff", restart.backoff, least..=HOUR);
-    found.check_duration("restart.backoffMax", restart.backoff_max, restart.backoff.max(least)..=HOUR);
+    found.check_duration(
+        "restart.backoffMax",
+        restart.backoff_max,
+        restart.backoff.max(least)..=HOUR,
+    );
     if let Some(signal) = &template.stop_signal {
-        let problem =
-            format_args!("invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64");
+        let problem = format_args!(
+            "invalid signal {signal:?}: use SIGTERM, TERM, SIGRTMIN+3 or a number from 1 to 64"
+        );
         found.check(signal_number(signal).is_some(), "stopSignal", problem);
     }
     check_labels(&mut found.within("nodeSelector"), &template.node_selector);
@@ -264,7 +305,11 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
             found.check(!text.contains('\0'), format_args!("{field}[{i}]"), "contains a NUL byte");
         }
     }
-    found.check(!container.command.first().is_some_and(String::is_empty), "command[0]", "must not be empty");
+    found.check(
+        !container.command.first().is_some_and(String::is_empty),
+        "command[0]",
+        "must not be empty",
+    );
     check_env(found, container);
     check_ports(found, container);
     if let Some(dir) = &container.working_dir {
@@ -277,12 +322,18 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
         found.check(
             is_valid,
             "hostname",
-            format_args!("invalid host name {name:?}: use up to 63 letters, digits, '-', '_' and '.'"),
+            format_args!(
+                "invalid host name {name:?}: use up to 63 letters, digits, '-', '_' and '.'"
+            ),
         );
     }
     check_resources(&mut found.within("resources"), container);
     for (i, volume) in container.volumes.iter().enumerate() {
-        check_volume(&mut found.within(format_args!("volumes[{i}]")), volume, &container.volumes[..i]);
+        check_volume(
+            &mut found.within(format_args!("volumes[{i}]")),
+            volume,
+            &container.volumes[..i],
+        );
     }
     check_host_paths(found, container);
     health::check_health(found, container);
@@ -294,7 +345,8 @@ fn check_container(found: &mut Violations<'_>, container: &Container) {
 const VOLUME_SIZES: RangeInclusive<MemoryBytes> = MemoryBytes(16 << 20)..=MemoryBytes(64 << 40);
 
 fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[VolumeMount]) {
-    let VolumeMount { name, mount_path, size, replicas, replication_interval, max_lag, .. } = volume;
+    let VolumeMount { name, mount_path, size, replicas, replication_interval, max_lag, .. } =
+        volume;
     found.check_name(name);
     found.check(
         before.iter().all(|other| other.name != *name),
@@ -303,11 +355,16 @@ fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[Volu
     );
     found.check_mount_path("mountPath", mount_path);
     found.check_range("size", *size, VOLUME_SIZES);
-    let problem = format_args!("{replicas} is out of range: use 1, or 2 to keep a replica on another node");
+    let problem =
+        format_args!("{replicas} is out of range: use 1, or 2 to keep a replica on another node");
     found.check((1..=2).contains(replicas), "replicas", problem);
     found.check_duration("replicationInterval", *replication_interval, 5 * SECOND..=DAY);
     if let Some(max_lag) = max_lag {
-        found.check(*replicas > 1, "maxLag", "applies only to replicated volumes: set `replicas: 2`");
+        found.check(
+            *replicas > 1,
+            "maxLag",
+            "applies only to replicated volumes: set `replicas: 2`",
+        );
         let problem = format_args!(
             "must be longer than replicationInterval ({})",
             format_duration(*replication_interval)
@@ -315,7 +372,11 @@ fn check_volume(found: &mut Violations<'_>, volume: &VolumeMount, before: &[Volu
         found.check(max_lag > replication_interval, "maxLag", problem);
     }
     let problem = format_args!("must be greater than 0 and at most the volume's size ({size})");
-    found.check(volume.reserve.is_none_or(|reserve| (1..=size.0).contains(&reserve.0)), "reserve", problem);
+    found.check(
+        volume.reserve.is_none_or(|reserve| (1..=size.0).contains(&reserve.0)),
+        "reserve",
+        problem,
+    );
     if let Some(other) = before.iter().find(|other| paths_overlap(&other.mount_path, mount_path)) {
         found.add("mountPath", format!("overlaps with the mount at {:?}", other.mount_path));
     }
@@ -347,7 +408,9 @@ fn mount_path_problem(path: &str) -> Option<String> {
         ));
     }
     let reserved = RESERVED_PATHS.iter().find(|reserved| paths_overlap(reserved, path));
-    reserved.map(|reserved| format!("invalid path {path:?}: {reserved} is reserved by the container runtime"))
+    reserved.map(|reserved| {
+        format!("invalid path {path:?}: {reserved} is reserved by the container runtime")
+    })
 }
 
 /// Whether two paths are equal, or one is nested in the other.
@@ -361,7 +424,11 @@ fn check_env(found: &mut Violations<'_>, container: &Container) {
     for (i, var) in container.env.iter().enumerate() {
         let mut found = found.within(format_args!("env[{i}]"));
         let is_named = !var.name.is_empty() && !var.name.contains(['=', '\0']);
-        found.check(is_named, "name", format_args!("invalid environment variable name {:?}", var.name));
+        found.check(
+            is_named,
+            "name",
+            format_args!("invalid environment variable name {:?}", var.name),
+        );
         found.check(!var.value.contains('\0'), "value", "contains a NUL byte");
         found.check(seen.insert(&var.name), "name", format_args!("{:?} is set twice", var.name));
     }
@@ -372,7 +439,8 @@ fn check_ports(found: &mut Violations<'_>, container: &Container) {
     let mut published = BTreeSet::new();
     for (i, port) in container.ports.iter().enumerate() {
         let mut found = found.within(format_args!("ports[{i}]"));
-        let numbers = [("port", Some(port.port), &mut listening), ("publish", port.publish, &mut published)];
+        let numbers =
+            [("port", Some(port.port), &mut listening), ("publish", port.publish, &mut published)];
         for (field, number, seen) in numbers {
             let Some(number) = number else { continue };
             found.check(number > 0, field, "must be between 1 and 65535");
@@ -400,7 +468,11 @@ fn check_resources(found: &mut Violations<'_>, container: &Container) {
         ("pids", asked.pids, most.pids),
     ] {
         let fits = most == 0 || asked <= most;
-        found.check(fits, format_args!("requests.{name}"), format_args!("must not exceed limits.{name}"));
+        found.check(
+            fits,
+            format_args!("requests.{name}"),
+            format_args!("must not exceed limits.{name}"),
+        );
     }
 }
 
@@ -424,7 +496,8 @@ pub fn label_violations(labels: &Labels) -> Vec<Violation> {
 pub(crate) fn check_labels(found: &mut Violations<'_>, labels: &Labels) {
     const CHARACTERS: &str = "63 characters of a-z, A-Z, 0-9, '-', '_' and '.'";
     for (key, value) in labels {
-        let problem = format_args!("label name must be 1 to {CHARACTERS}, after an optional prefix and '/'");
+        let problem =
+            format_args!("label name must be 1 to {CHARACTERS}, after an optional prefix and '/'");
         found.check(is_label_key(key), key, problem);
         let problem = format_args!("invalid label value {value:?}: must be at most {CHARACTERS}");
         found.check(value.len() <= 63 && value.bytes().all(is_label_byte), key, problem);
@@ -449,7 +522,8 @@ const REFERENCE_MAX: usize = 255 + ":".len() + 128 + "@sha256:".len() + 64;
 
 /// Whether `text` looks like a container image reference. The image store does the full parsing.
 fn is_reference(text: &str) -> bool {
-    let byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'/' | b':' | b'@');
+    let byte =
+        |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.' | b'/' | b':' | b'@');
     (1..=REFERENCE_MAX).contains(&text.len())
         && text.bytes().all(byte)
         && text.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric())
@@ -487,7 +561,9 @@ mod tests {
     }
 
     fn volumes(all: &[(&str, &str)]) -> serde_json::Value {
-        all.iter().map(|(name, path)| serde_json::json!({"name": name, "mountPath": path})).collect()
+        all.iter()
+            .map(|(name, path)| serde_json::json!({"name": name, "mountPath": path}))
+            .collect()
     }
 
     #[test]
@@ -506,8 +582,10 @@ mod tests {
         ] {
             let all: Vec<(String, &str)> =
                 paths.iter().enumerate().map(|(i, path)| (format!("v{i}"), *path)).collect();
-            let all: Vec<(&str, &str)> = all.iter().map(|(name, path)| (name.as_str(), *path)).collect();
-            let found = spec(|v| v["template"]["containers"][0]["volumes"] = volumes(&all)).unwrap();
+            let all: Vec<(&str, &str)> =
+                all.iter().map(|(name, path)| (name.as_str(), *path)).collect();
+            let found =
+                spec(|v| v["template"]["containers"][0]["volumes"] = volumes(&all)).unwrap();
             assert_eq!(found.is_empty(), fine, "{paths:?}: {found:?}");
         }
     }
@@ -528,16 +606,27 @@ mod tests {
         };
         let table: Vec<(&str, Edit)> = vec![
             ("spec.replicas", Box::new(|v| v["replicas"] = 20_000.into())),
-            ("spec.template.containers", Box::new(|v| v["template"]["containers"] = serde_json::json!([]))),
-            ("spec.template.containers[0].image", Box::new(move |v| container(v, "image", "".into()))),
-            ("spec.template.containers[0].name", Box::new(move |v| container(v, "name", "A".into()))),
+            (
+                "spec.template.containers",
+                Box::new(|v| v["template"]["containers"] = serde_json::json!([])),
+            ),
+            (
+                "spec.template.containers[0].image",
+                Box::new(move |v| container(v, "image", "".into())),
+            ),
+            (
+                "spec.template.containers[0].name",
+                Box::new(move |v| container(v, "name", "A".into())),
+            ),
             (
                 "spec.template.containers[0].hostname",
                 Box::new(move |v| container(v, "hostname", "a\nb".into())),
             ),
             (
                 "spec.template.containers[0].resources.limits.memory",
-                Box::new(move |v| container(v, "resources", serde_json::json!({"limits": {"memory": "0"}}))),
+                Box::new(move |v| {
+                    container(v, "resources", serde_json::json!({"limits": {"memory": "0"}}))
+                }),
             ),
             (
                 "spec.template.containers[0].resources.requests.cpu",
@@ -564,19 +653,31 @@ mod tests {
             (
                 "spec.template.containers[0].healthcheck.tcp.port",
                 Box::new(move |v| {
-                    container(v, "healthcheck", health(serde_json::json!({"tcp": {"port": 0}}), "1s"))
+                    container(
+                        v,
+                        "healthcheck",
+                        health(serde_json::json!({"tcp": {"port": 0}}), "1s"),
+                    )
                 }),
             ),
             (
                 "spec.template.containers[0].healthcheck.exec.command",
                 Box::new(move |v| {
-                    container(v, "healthcheck", health(serde_json::json!({"exec": {"command": []}}), "1s"))
+                    container(
+                        v,
+                        "healthcheck",
+                        health(serde_json::json!({"exec": {"command": []}}), "1s"),
+                    )
                 }),
             ),
             (
                 "spec.template.containers[0].healthcheck.timeout",
                 Box::new(move |v| {
-                    container(v, "healthcheck", health(serde_json::json!({"tcp": {"port": 1}}), "11s"))
+                    container(
+                        v,
+                        "healthcheck",
+                        health(serde_json::json!({"tcp": {"port": 1}}), "11s"),
+                    )
                 }),
             ),
             (
@@ -586,7 +687,10 @@ mod tests {
                     v["template"]["containers"][0]["volumes"][0]["size"] = "1Mi".into();
                 }),
             ),
-            ("spec.template.stopSignal", Box::new(|v| v["template"]["stopSignal"] = "SIGFOO".into())),
+            (
+                "spec.template.stopSignal",
+                Box::new(|v| v["template"]["stopSignal"] = "SIGFOO".into()),
+            ),
             (
                 "spec.template.terminationGracePeriod",
                 Box::new(|v| v["template"]["terminationGracePeriod"] = "2days".into()),
@@ -598,23 +702,33 @@ mod tests {
     #[test]
     fn policy_violations_name_their_field() {
         check(vec![
-            ("spec.migration.timeout", Box::new(|v| v["migration"] = serde_json::json!({"timeout": "0s"}))),
+            (
+                "spec.migration.timeout",
+                Box::new(|v| v["migration"] = serde_json::json!({"timeout": "0s"})),
+            ),
             (
                 "spec.migration.downtimeBudget",
-                Box::new(|v| v["migration"] = serde_json::json!({"downtimeBudget": "2s", "timeout": "1s"})),
+                Box::new(|v| {
+                    v["migration"] = serde_json::json!({"downtimeBudget": "2s", "timeout": "1s"})
+                }),
             ),
             (
                 "spec.migration.bandwidth",
                 Box::new(|v| v["migration"] = serde_json::json!({"bandwidth": "500k"})),
             ),
-            ("spec.update.parallelism", Box::new(|v| v["update"] = serde_json::json!({"parallelism": 0}))),
+            (
+                "spec.update.parallelism",
+                Box::new(|v| v["update"] = serde_json::json!({"parallelism": 0})),
+            ),
             (
                 "spec.update.progressDeadline",
                 Box::new(|v| v["update"] = serde_json::json!({"progressDeadline": "2days"})),
             ),
             (
                 "spec.update.minReady",
-                Box::new(|v| v["update"] = serde_json::json!({"minReady": "5s", "progressDeadline": "5s"})),
+                Box::new(|v| {
+                    v["update"] = serde_json::json!({"minReady": "5s", "progressDeadline": "5s"})
+                }),
             ),
         ]);
     }
@@ -623,7 +737,10 @@ mod tests {
     fn check(table: Vec<(&str, Edit)>) {
         for (field, edit) in table {
             let found = spec(edit).unwrap();
-            assert!(found.iter().any(|f| f.starts_with(&format!("{field}:"))), "{field}: {found:?}");
+            assert!(
+                found.iter().any(|f| f.starts_with(&format!("{field}:"))),
+                "{field}: {found:?}"
+            );
         }
     }
 }

@@ -1,17 +1,19 @@
 //! Persistent volumes.
 //!
-//! A volume, such as `db-0/data`, belongs to a slot of a workload (like a StatefulSet ordinal), not to a task
-//! or a revision. It exists before the task starts and after the task is gone. The task can only start on the
-//! node that stores the volume.
+//! A volume, such as `db-0/data`, belongs to a slot of a workload (like a StatefulSet ordinal), not
+//! to a task or a revision. It exists before the task starts and after the task is gone. The task
+//! can only start on the node that stores the volume.
 
-use crate::ids::{Epoch, IdError, MigrationId, NodeName, TaskId, is_label};
-use crate::text::string_conversions;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
-/// A volume's id, `<task>/<name>`, such as `db-0/data`. A detached volume, which its task no longer uses, has
-/// a numeric suffix: `db-0/data.1`.
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{Epoch, IdError, MigrationId, NodeName, TaskId, is_label};
+use crate::text::string_conversions;
+
+/// A volume's id, `<task>/<name>`, such as `db-0/data`. A detached volume, which its task no longer
+/// uses, has a numeric suffix: `db-0/data.1`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeId {
@@ -22,21 +24,21 @@ pub struct VolumeId {
 }
 
 impl VolumeId {
-    /// The id that the volume gets when it is detached, which happens when its task continues without it: its
-    /// name gains the suffix `.number`.
+    /// The id that the volume gets when it is detached, which happens when its task continues
+    /// without it: its name gains the suffix `.number`.
     #[must_use]
     pub fn detached(&self, number: u32) -> VolumeId {
         VolumeId { task: self.task.clone(), name: format!("{}.{number}", self.base_name()) }
     }
 
-    /// The volume's name without the numeric suffix that it gets when it is detached from its task (`data`
-    /// for `data.1`).
+    /// The volume's name without the numeric suffix that it gets when it is detached from its task
+    /// (`data` for `data.1`).
     pub fn base_name(&self) -> &str {
         self.name.split_once('.').map_or(&self.name, |(name, _)| name)
     }
 
-    /// The numeric suffix of a volume that was detached from its task (`1` for `data.1`). Volumes that were
-    /// detached together have the same suffix.
+    /// The numeric suffix of a volume that was detached from its task (`1` for `data.1`). Volumes
+    /// that were detached together have the same suffix.
     pub fn number(&self) -> Option<&str> {
         self.name.split_once('.').map(|(_, number)| number)
     }
@@ -53,7 +55,10 @@ impl FromStr for VolumeId {
         let bad = || IdError::Volume { text: text.into() };
         let (task, name) = text.split_once('/').ok_or_else(bad)?;
         let (label, number) = name.split_once('.').unwrap_or((name, "0"));
-        if !is_label(label) || number.is_empty() || !number.bytes().all(|byte| byte.is_ascii_digit()) {
+        if !is_label(label)
+            || number.is_empty()
+            || !number.bytes().all(|byte| byte.is_ascii_digit())
+        {
             return Err(bad());
         }
         Ok(VolumeId { task: task.parse().map_err(|_| bad())?, name: name.into() })
@@ -68,19 +73,19 @@ impl fmt::Display for VolumeId {
 
 string_conversions!(VolumeId);
 
-/// The name of a volume's directory on a node's disk, such as `db-0.data.1766289600123@3`. In the namespace
-/// `shop`, it starts with `db-0_shop`.
+/// The name of a volume's directory on a node's disk, such as `db-0.data.1766289600123@3`. In the
+/// namespace `shop`, it starts with `db-0_shop`.
 ///
-/// The name is unique across clusters, and across the copies of one volume: the part after `@` is the task's
-/// fencing epoch or the id of the migration that brought the copy to its node. A request to delete a
-/// directory therefore can't hit one that was created later.
+/// The name is unique across clusters, and across the copies of one volume: the part after `@` is
+/// the task's fencing epoch or the id of the migration that brought the copy to its node. A request
+/// to delete a directory therefore can't hit one that was created later.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct VolumeDir(String);
 
 impl VolumeDir {
-    /// The directory name for a new volume, from its creation time in Unix milliseconds and its task's
-    /// fencing epoch.
+    /// The directory name for a new volume, from its creation time in Unix milliseconds and its
+    /// task's fencing epoch.
     pub fn new(volume: &VolumeId, created_ms: u64, epoch: Epoch) -> VolumeDir {
         let task = volume.task.to_string().replace('.', "_");
         VolumeDir(format!("{task}.{}.{created_ms}@{epoch}", volume.name))
@@ -92,8 +97,8 @@ impl VolumeDir {
         self.with_suffix(&migration.to_string())
     }
 
-    /// The directory name for a volume replica. `entry` is the index of the Raft log entry that creates the
-    /// replica.
+    /// The directory name for a volume replica. `entry` is the index of the Raft log entry that
+    /// creates the replica.
     #[must_use]
     pub fn for_replica(&self, entry: u64) -> VolumeDir {
         self.with_suffix(&format!("c-{entry}"))
@@ -121,7 +126,8 @@ impl VolumeDir {
         VolumeDir(format!("{}@{suffix}", self.lineage()))
     }
 
-    /// The id of the volume that this directory was created for. The volume may have been renamed since.
+    /// The id of the volume that this directory was created for. The volume may have been renamed
+    /// since.
     pub fn first_id(&self) -> Option<VolumeId> {
         let mut parts = self.0.split('.');
         format!("{}/{}", parts.next()?.replace('_', "."), parts.next()?).parse().ok()
@@ -141,7 +147,8 @@ impl FromStr for VolumeDir {
     type Err = IdError;
     fn from_str(text: &str) -> Result<Self, IdError> {
         // It names a directory, so it must not lead out of its parent.
-        let is_fine = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'@');
+        let is_fine =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'@');
         let begins_well = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
         if begins_well && text.len() < 256 && text.bytes().all(is_fine) {
             Ok(VolumeDir(text.into()))
@@ -171,21 +178,21 @@ pub struct Volume {
     pub size_bytes: u64,
     /// When the volume was first created, in Unix milliseconds.
     pub created_ms: u64,
-    /// Whether a container may have written to the volume. If such a volume is missing, its node does not
-    /// create an empty replacement.
+    /// Whether a container may have written to the volume. If such a volume is missing, its node
+    /// does not create an empty replacement.
     pub used: bool,
     /// The volume's replica, if replication is enabled and a node was found for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<VolumeReplica>,
-    /// The volume's last complete replica, kept while its successor `replica` is still being created on
-    /// another node. It receives no more volume snapshots.
+    /// The volume's last complete replica, kept while its successor `replica` is still being
+    /// created on another node. It receives no more volume snapshots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retired_replica: Option<VolumeReplica>,
     /// At most one for each node that has no other copy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bases: Vec<VolumeBase>,
-    /// Why the volume's replica is behind or missing. Cleared when the next volume snapshot reaches the
-    /// replica.
+    /// Why the volume's replica is behind or missing. Cleared when the next volume snapshot reaches
+    /// the replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_error: Option<String>,
     /// Incremented each time a task that may write to the volume is placed.
@@ -202,7 +209,13 @@ pub struct Volume {
 
 impl Volume {
     /// Creates an unused volume without replicas that reserves its full size.
-    pub fn new(id: VolumeId, node: NodeName, dir: VolumeDir, size_bytes: u64, created_ms: u64) -> Volume {
+    pub fn new(
+        id: VolumeId,
+        node: NodeName,
+        dir: VolumeDir,
+        size_bytes: u64,
+        created_ms: u64,
+    ) -> Volume {
         Volume {
             id,
             node,
@@ -226,7 +239,8 @@ impl Volume {
         self.replica.iter().chain(&self.retired_replica)
     }
 
-    /// The directory of the replica or base on `node`, which a migration to that node brings up to date.
+    /// The directory of the replica or base on `node`, which a migration to that node brings up to
+    /// date.
     pub fn copy_on(&self, node: &NodeName) -> Option<&VolumeDir> {
         let replica = self.replicas().find(|replica| replica.node == *node);
         replica.map(|replica| &replica.dir).or_else(|| Some(&self.base_on(node)?.dir))
@@ -247,8 +261,9 @@ impl Volume {
     }
 }
 
-/// A copy that may be incomplete or outdated: one that a migration is making or has left unfinished, or
-/// the former copy on a drained node. No task starts from it, but it saves sending the blocks that it has.
+/// A copy that may be incomplete or outdated: one that a migration is making or has left
+/// unfinished, or the former copy on a drained node. No task starts from it, but it saves sending
+/// the blocks that it has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeBase {
     /// The node that stores the copy.
@@ -266,11 +281,11 @@ pub struct VolumeReplica {
     pub node: NodeName,
     /// The volume replica's directory on its node.
     pub dir: VolumeDir,
-    /// When the latest volume snapshot that this replica holds was taken, in Unix milliseconds on the clock
-    /// of the volume's node. `None` before the first snapshot.
+    /// When the latest volume snapshot that this replica holds was taken, in Unix milliseconds on
+    /// the clock of the volume's node. `None` before the first snapshot.
     pub at_ms: Option<u64>,
-    /// Whether the volume replica has every write: its snapshot was taken after the last task that used the
-    /// volume had stopped.
+    /// Whether the volume replica has every write: its snapshot was taken after the last task that
+    /// used the volume had stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_sync: bool,
 }
@@ -296,9 +311,16 @@ mod tests {
         for text in ["db-0/data", "db-0/data.1", "a-b-22/x", "db-0.shop/data.1"] {
             assert_eq!(text.parse::<VolumeId>().unwrap().to_string(), text);
         }
-        for text in
-            ["db-0", "db/data", "db-0/", "db-0/da/ta", "db-0/data.", "db-0/data.x", "db-0/..", "/data"]
-        {
+        for text in [
+            "db-0",
+            "db/data",
+            "db-0/",
+            "db-0/da/ta",
+            "db-0/data.",
+            "db-0/data.x",
+            "db-0/..",
+            "/data",
+        ] {
             assert!(text.parse::<VolumeId>().is_err(), "{text}");
         }
     }

@@ -1,13 +1,15 @@
 //! Workloads as they are stored in the replicated state.
 
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use serde::{Deserialize, Serialize};
+
 use crate::ids::{NodeName, WorkloadName};
 use crate::job::JobRun;
 use crate::selector::Labels;
 use crate::spec::{WorkloadKind, WorkloadSpec};
 use crate::update::{Revision, Rollout, UpdateOrder};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 
 /// A workload's spec, together with its rollout and job status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,10 +18,11 @@ pub struct Workload {
     pub labels: Labels,
     /// The desired state, with all defaults filled in.
     pub spec: WorkloadSpec,
-    /// The workload's current revision number. Starts at 1, and is incremented by each template change,
-    /// rolling restart and job run.
+    /// The workload's current revision number. Starts at 1, and is incremented by each template
+    /// change, rolling restart and job run.
     pub revision: u64,
-    /// A version tag that changes with every write to the workload. Used for optimistic concurrency.
+    /// A version tag that changes with every write to the workload. Used for optimistic
+    /// concurrency.
     pub etag: String,
     /// When the workload was first applied, in Unix milliseconds.
     pub created_ms: u64,
@@ -40,8 +43,8 @@ pub struct Workload {
     /// The most recent runs of a job, by revision.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub runs: BTreeMap<u64, JobRun>,
-    /// The time up to which the cron schedule has been processed, in Unix milliseconds. Every run due by then
-    /// was started or skipped.
+    /// The time up to which the cron schedule has been processed, in Unix milliseconds. Every run
+    /// due by then was started or skipped.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub scheduled_ms: u64,
     /// The service IP, which load-balances over the ready tasks. Jobs have none.
@@ -49,7 +52,8 @@ pub struct Workload {
     pub service_ip: Option<Ipv4Addr>,
 }
 
-/// What a node remembers of a workload besides its tasks, so that a restored cluster can adopt the workload.
+/// What a node remembers of a workload besides its tasks, so that a restored cluster can adopt the
+/// workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkloadSettings {
     pub labels: Labels,
@@ -77,12 +81,16 @@ impl Workload {
         }
     }
 
-    /// The task ordinals (slots) that the workload should fill, in order. Empty while the workload is being
-    /// deleted.
+    /// The task ordinals (slots) that the workload should fill, in order. Empty while the workload
+    /// is being deleted.
     pub fn slots(&self) -> Vec<u32> {
         match self.spec.kind {
-            WorkloadKind::Daemon => self.daemon_slots.keys().copied().filter(|_| !self.deleting).collect(),
-            WorkloadKind::Service | WorkloadKind::Job | WorkloadKind::Cron => (0..self.wanted()).collect(),
+            WorkloadKind::Daemon => {
+                self.daemon_slots.keys().copied().filter(|_| !self.deleting).collect()
+            }
+            WorkloadKind::Service | WorkloadKind::Job | WorkloadKind::Cron => {
+                (0..self.wanted()).collect()
+            }
         }
     }
 
@@ -106,11 +114,16 @@ impl Workload {
             _ if self.deleting => 0,
             WorkloadKind::Service => {
                 // Zero replicas disable autoscaling.
-                let autoscaled =
-                    spec.autoscaling.filter(|_| spec.replicas > 0).map_or(0, |policy| policy.max_replicas);
+                let autoscaled = spec
+                    .autoscaling
+                    .filter(|_| spec.replicas > 0)
+                    .map_or(0, |policy| policy.max_replicas);
                 let replicas = spec.replicas.max(autoscaled);
-                let surge =
-                    if spec.update.order == UpdateOrder::StartFirst { spec.update.parallelism } else { 0 };
+                let surge = if spec.update.order == UpdateOrder::StartFirst {
+                    spec.update.parallelism
+                } else {
+                    0
+                };
                 replicas + surge.min(replicas).max(self.surge())
             }
             WorkloadKind::Daemon | WorkloadKind::Job => self.wanted(),
@@ -141,7 +154,8 @@ impl Workload {
         self.run().is_some_and(|run| run.ended_ms.is_none())
     }
 
-    /// Whether the workload is a job whose last run has finished. Its exited tasks are kept for their logs.
+    /// Whether the workload is a job whose last run has finished. Its exited tasks are kept for
+    /// their logs.
     pub fn is_finished(&self) -> bool {
         self.spec.kind.is_job() && !self.deleting && !self.has_active_run()
     }

@@ -1,11 +1,14 @@
 //! Conversions for the messages between schedulers and agents.
 
-use super::{ValidationError, each, enumerated, from_json, optional, parsed, required, to_json};
-use crate::internal::volume_action::Action;
-use crate::{internal, v1 as wire};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::net::Ipv4Addr;
+use std::str::FromStr;
+
 use dray_model::assignment::{
-    Assignment, AssignmentDiff, CheckpointAssignment, ImageAssignment, ImageReport, MigrationAssignment,
-    PeerNode, ReplicaReport, ReplicationOutcome, TaskAssignment, TaskReport, VolumeAction, VolumeAssignment,
+    Assignment, AssignmentDiff, CheckpointAssignment, ImageAssignment, ImageReport,
+    MigrationAssignment, PeerNode, ReplicaReport, ReplicationOutcome, TaskAssignment, TaskReport,
+    VolumeAction, VolumeAssignment,
 };
 use dray_model::devices::DeviceRange;
 use dray_model::ids::{Epoch, NodeName};
@@ -14,10 +17,10 @@ use dray_model::secret::SecretRef;
 use dray_model::spec::{Egress, NetworkPolicy};
 use dray_model::task::{ContainerStatus, Migratability};
 use dray_model::{ClusterId, LogPosition, Template, VolumeDir};
-use std::collections::BTreeMap;
-use std::fmt::Display;
-use std::net::Ipv4Addr;
-use std::str::FromStr;
+
+use super::{ValidationError, each, enumerated, from_json, optional, parsed, required, to_json};
+use crate::internal::volume_action::Action;
+use crate::{internal, v1 as wire};
 
 /// Maximum length of a container image reference or digest, in bytes.
 const IMAGE_NAME_MAX: usize = 512;
@@ -29,7 +32,9 @@ impl From<LogPosition> for internal::LogPosition {
 }
 
 impl From<internal::LogPosition> for LogPosition {
-    fn from(internal::LogPosition { cluster, generation, leadership, index }: internal::LogPosition) -> Self {
+    fn from(
+        internal::LogPosition { cluster, generation, leadership, index }: internal::LogPosition,
+    ) -> Self {
         LogPosition { cluster: ClusterId(cluster), generation, leadership, index }
     }
 }
@@ -68,7 +73,8 @@ impl TryFrom<internal::TaskAssignment> for TaskAssignment {
         if template.containers.is_empty() {
             return Err(ValidationError::field("template.containers", "must not be empty"));
         }
-        let images = t.secondary_images.into_iter().map(|(name, image)| Ok((name, image.try_into()?)));
+        let images =
+            t.secondary_images.into_iter().map(|(name, image)| Ok((name, image.try_into()?)));
         Ok(TaskAssignment {
             task: parsed(&t.task, "task")?,
             epoch: Epoch(t.epoch),
@@ -108,8 +114,9 @@ impl From<NetworkPolicy> for internal::NetworkPolicy {
 impl TryFrom<internal::NetworkPolicy> for NetworkPolicy {
     type Error = ValidationError;
     fn try_from(policy: internal::NetworkPolicy) -> Result<Self, ValidationError> {
-        let names =
-            |from: wire::StringList| from.values.iter().map(|name| parsed(name, "allow_from")).collect();
+        let names = |from: wire::StringList| {
+            from.values.iter().map(|name| parsed(name, "allow_from")).collect()
+        };
         Ok(NetworkPolicy {
             allow_from: policy.allow_from.map(names).transpose()?,
             egress: if policy.no_egress { Egress::None } else { Egress::All },
@@ -128,13 +135,21 @@ impl From<SecretRef> for internal::SecretSource {
 impl TryFrom<internal::SecretSource> for SecretRef {
     type Error = ValidationError;
     fn try_from(source: internal::SecretSource) -> Result<Self, ValidationError> {
-        Ok(SecretRef { pin: source.pin, ..SecretRef::new(source.kind().try_into()?, &source.reference) })
+        Ok(SecretRef {
+            pin: source.pin,
+            ..SecretRef::new(source.kind().try_into()?, &source.reference)
+        })
     }
 }
 
 impl From<VolumeAssignment> for internal::VolumeAssignment {
     fn from(v: VolumeAssignment) -> Self {
-        internal::VolumeAssignment { name: v.name, dir: v.dir.into(), size_bytes: v.size_bytes, used: v.used }
+        internal::VolumeAssignment {
+            name: v.name,
+            dir: v.dir.into(),
+            size_bytes: v.size_bytes,
+            used: v.used,
+        }
     }
 }
 
@@ -200,9 +215,10 @@ fn volume_action_from_wire(
             idle: send.idle,
             unused_size_bytes: send.unused_size_bytes,
         },
-        Action::Keep(keep) => {
-            VolumeAction::Keep { from: parsed(&keep.from, "volumes.from")?, size_bytes: keep.size_bytes }
-        }
+        Action::Keep(keep) => VolumeAction::Keep {
+            from: parsed(&keep.from, "volumes.from")?,
+            size_bytes: keep.size_bytes,
+        },
     };
     Ok((parsed(&message.dir, "volumes.dir")?, assignment))
 }
@@ -270,7 +286,11 @@ impl From<Assignment> for internal::Assignment {
             checkpoints: a.checkpoints.into_values().map(Into::into).collect(),
             volumes: a.volumes.into_iter().map(volume_action_to_wire).collect(),
             schedulers: a.schedulers.iter().map(ToString::to_string).collect(),
-            workloads: a.workloads.into_iter().map(|(name, one)| (name.into(), to_json(&one))).collect(),
+            workloads: a
+                .workloads
+                .into_iter()
+                .map(|(name, one)| (name.into(), to_json(&one)))
+                .collect(),
             node: a.node.as_ref().map(to_json).unwrap_or_default(),
         }
     }
@@ -296,16 +316,24 @@ impl TryFrom<internal::Assignment> for Assignment {
             peers: a.peers.iter().map(peer_from_wire).collect::<Result<_, _>>()?,
             images: images.into_iter().map(|i| (i.reference.clone(), i)).collect(),
             checkpoints: checkpoints.into_iter().map(|c| (c.checkpoint.clone(), c)).collect(),
-            volumes: a.volumes.into_iter().map(volume_action_from_wire).collect::<Result<_, _>>()?,
-            schedulers: a.schedulers.iter().map(|one| parsed(one, "schedulers")).collect::<Result<_, _>>()?,
+            volumes: a
+                .volumes
+                .into_iter()
+                .map(volume_action_from_wire)
+                .collect::<Result<_, _>>()?,
+            schedulers: a
+                .schedulers
+                .iter()
+                .map(|one| parsed(one, "schedulers"))
+                .collect::<Result<_, _>>()?,
             workloads: workloads.collect::<Result<_, ValidationError>>()?,
             node: (!a.node.is_empty()).then(|| from_json(&a.node, "node")).transpose()?,
         })
     }
 }
 
-/// Splits one map of a node's assignment diff into the protobuf form: changed entries, and removed keys
-/// (those mapped to `None`).
+/// Splits one map of a node's assignment diff into the protobuf form: changed entries, and removed
+/// keys (those mapped to `None`).
 fn split<K: ToString, V>(changes: BTreeMap<K, Option<V>>) -> (Vec<(K, V)>, Vec<String>) {
     let mut changed = Vec::new();
     let mut removed = Vec::new();
@@ -318,14 +346,15 @@ fn split<K: ToString, V>(changes: BTreeMap<K, Option<V>>) -> (Vec<(K, V)>, Vec<S
     (changed, removed)
 }
 
-/// Merges the protobuf lists of changed entries and removed keys into one map of a node's assignment diff.
-/// The inverse of [`split`].
+/// Merges the protobuf lists of changed entries and removed keys into one map of a node's
+/// assignment diff. The inverse of [`split`].
 fn join<K: Ord + FromStr<Err: Display>, V>(
     changed: BTreeMap<K, V>,
     removed: &[String],
     field: &str,
 ) -> Result<BTreeMap<K, Option<V>>, ValidationError> {
-    let mut changes: BTreeMap<K, Option<V>> = changed.into_iter().map(|(k, v)| (k, Some(v))).collect();
+    let mut changes: BTreeMap<K, Option<V>> =
+        changed.into_iter().map(|(k, v)| (k, Some(v))).collect();
     for key in removed {
         changes.insert(parsed(key, field)?, None);
     }
@@ -361,7 +390,10 @@ impl From<AssignmentDiff> for internal::AssignmentDiff {
             volumes: volumes.into_iter().map(volume_action_to_wire).collect(),
             removed_volumes,
             schedulers: d.schedulers.iter().map(ToString::to_string).collect(),
-            workloads: workloads.into_iter().map(|(name, one)| (name.into(), to_json(&one))).collect(),
+            workloads: workloads
+                .into_iter()
+                .map(|(name, one)| (name.into(), to_json(&one)))
+                .collect(),
             removed_workloads,
             node: d.node.as_ref().map(to_json).unwrap_or_default(),
         }
@@ -449,7 +481,9 @@ impl TryFrom<internal::TaskReport> for TaskReport {
             migratability: match r.migration_blocker {
                 None => Migratability::Unknown,
                 Some(blocker) if blocker.is_empty() => Migratability::Migratable,
-                Some(blocker) => Migratability::Blocked(blocker.chars().take(BLOCKER_CHARS_MAX).collect()),
+                Some(blocker) => {
+                    Migratability::Blocked(blocker.chars().take(BLOCKER_CHARS_MAX).collect())
+                }
             },
         })
     }
@@ -486,7 +520,9 @@ impl From<ReplicaReport> for internal::ReplicaReport {
     fn from(r: ReplicaReport) -> Self {
         use internal::replica_report::Outcome;
         let (outcome, idle_generation) = match r.outcome {
-            ReplicationOutcome::Stored { at_ms, idle_generation } => (Outcome::AtMs(at_ms), idle_generation),
+            ReplicationOutcome::Stored { at_ms, idle_generation } => {
+                (Outcome::AtMs(at_ms), idle_generation)
+            }
             ReplicationOutcome::Failed { reason } => (Outcome::Failure(reason), None),
             ReplicationOutcome::Missing => (Outcome::Missing(true), None),
         };
@@ -499,7 +535,9 @@ impl TryFrom<internal::ReplicaReport> for ReplicaReport {
     fn try_from(r: internal::ReplicaReport) -> Result<Self, ValidationError> {
         use internal::replica_report::Outcome;
         let outcome = match required(r.outcome, "replicas.outcome")? {
-            Outcome::AtMs(at_ms) => ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation },
+            Outcome::AtMs(at_ms) => {
+                ReplicationOutcome::Stored { at_ms, idle_generation: r.idle_generation }
+            }
             Outcome::Failure(reason) => ReplicationOutcome::Failed { reason },
             Outcome::Missing(_) => ReplicationOutcome::Missing,
         };
@@ -516,10 +554,14 @@ impl From<ImageReport> for internal::ImageReport {
 impl TryFrom<internal::ImageReport> for ImageReport {
     type Error = ValidationError;
     fn try_from(r: internal::ImageReport) -> Result<Self, ValidationError> {
-        let is_name =
-            |text: &str| text.len() <= IMAGE_NAME_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+        let is_name = |text: &str| {
+            text.len() <= IMAGE_NAME_MAX && text.bytes().all(|byte| byte.is_ascii_graphic())
+        };
         if !is_name(&r.reference) || !is_name(&r.digest) {
-            return Err(ValidationError::field("images", "contains an invalid image reference or digest"));
+            return Err(ValidationError::field(
+                "images",
+                "contains an invalid image reference or digest",
+            ));
         }
         let internal::ImageReport { reference, digest, size_bytes, removed } = r;
         Ok(ImageReport { reference, digest, size_bytes, removed })

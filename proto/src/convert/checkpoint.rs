@@ -1,14 +1,17 @@
-//! Protobuf conversions for checkpoints, the schedulers' checkpoint assignments to agents, and the agents'
-//! reports.
+//! Protobuf conversions for checkpoints, the schedulers' checkpoint assignments to agents, and the
+//! agents' reports.
+
+use dray_model::assignment::{
+    CheckpointAction, CheckpointAssignment, CheckpointEvent, CheckpointReport,
+};
+use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
+use dray_model::ids::Epoch;
 
 use super::{ValidationError, from_json, parsed, required, to_json};
 use crate::internal::checkpoint_assignment::Action as WireAction;
 use crate::internal::checkpoint_report::Event as WireEvent;
 use crate::time::{WireTime, from_ms, from_us};
 use crate::{internal, v1 as wire};
-use dray_model::assignment::{CheckpointAction, CheckpointAssignment, CheckpointEvent, CheckpointReport};
-use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
-use dray_model::ids::Epoch;
 
 /// Decodes the description of a checkpoint's task, which may come from an imported file.
 ///
@@ -102,8 +105,16 @@ impl TryFrom<internal::CheckpointAssignment> for CheckpointAssignment {
             checkpoint: parsed(&c.checkpoint, "checkpoint")?,
             subject: subject_from_json(&c.subject)?,
             action,
-            holders: c.holders.iter().map(|holder| parsed(holder, "holders")).collect::<Result<_, _>>()?,
-            readers: c.readers.iter().map(|reader| parsed(reader, "readers")).collect::<Result<_, _>>()?,
+            holders: c
+                .holders
+                .iter()
+                .map(|holder| parsed(holder, "holders"))
+                .collect::<Result<_, _>>()?,
+            readers: c
+                .readers
+                .iter()
+                .map(|reader| parsed(reader, "readers"))
+                .collect::<Result<_, _>>()?,
         })
     }
 }

@@ -1,17 +1,20 @@
 //! Protobuf conversions for endpoint subscriptions, endpoint updates and the service catalog.
 
-use super::{ValidationError, enumerated, if_set, optional, parsed};
-use crate::{internal, v1 as wire};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_model::ids::WorkloadName;
 use dray_model::spec::{Port, SessionAffinity};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+
+use super::{ValidationError, enumerated, if_set, optional, parsed};
+use crate::{internal, v1 as wire};
 
 impl From<EndpointSubscription> for internal::EndpointSubscriptionRequest {
     fn from(subscription: EndpointSubscription) -> Self {
-        let texts = |addresses: BTreeSet<Ipv4Addr>| addresses.iter().map(Ipv4Addr::to_string).collect();
+        let texts =
+            |addresses: BTreeSet<Ipv4Addr>| addresses.iter().map(Ipv4Addr::to_string).collect();
         internal::EndpointSubscriptionRequest {
             subscribe: texts(subscription.subscribe),
             unsubscribe: texts(subscription.unsubscribe),
@@ -43,7 +46,12 @@ impl From<EndpointUpdate> for internal::EndpointUpdateResponse {
         });
         let catalog = update.catalog.map(Into::into);
         let position = update.position.map(Into::into);
-        internal::EndpointUpdateResponse { index: update.index, position, routes: routes.collect(), catalog }
+        internal::EndpointUpdateResponse {
+            index: update.index,
+            position,
+            routes: routes.collect(),
+            catalog,
+        }
     }
 }
 
@@ -65,13 +73,21 @@ impl From<CatalogChange> for internal::CatalogChange {
     fn from(change: CatalogChange) -> Self {
         let removed = change.services.iter().filter(|(_, service)| service.is_none());
         let removed = removed.map(|(name, _)| name.to_string()).collect();
-        let services =
-            change.services.into_iter().filter_map(|(name, service)| Some(service_to_wire(name, service?)));
+        let services = change
+            .services
+            .into_iter()
+            .filter_map(|(name, service)| Some(service_to_wire(name, service?)));
         let node = |(underlay, CatalogNode { ip, public_key, mtu }): (Ipv4Addr, CatalogNode)| {
-            internal::CatalogNode { underlay_ip: underlay.to_string(), ip: ip.to_string(), public_key, mtu }
+            internal::CatalogNode {
+                underlay_ip: underlay.to_string(),
+                ip: ip.to_string(),
+                public_key,
+                mtu,
+            }
         };
-        let nodes =
-            change.nodes.map(|all| internal::NodeAddresses { nodes: all.into_iter().map(node).collect() });
+        let nodes = change
+            .nodes
+            .map(|all| internal::NodeAddresses { nodes: all.into_iter().map(node).collect() });
         internal::CatalogChange {
             full: change.is_full,
             has_more: change.has_more,
@@ -83,16 +99,17 @@ impl From<CatalogChange> for internal::CatalogChange {
 }
 
 fn service_to_wire(name: WorkloadName, service: Service) -> internal::Service {
-    let task = |(slot, ServiceTask { ip, ready, gone, stop_index, floating_ip }): (u32, ServiceTask)| {
-        internal::ServiceTask {
-            slot,
-            ip: ip.to_string(),
-            ready,
-            gone,
-            stop_index,
-            floating_ip: floating_ip.map(|address| address.to_string()).unwrap_or_default(),
-        }
-    };
+    let task =
+        |(slot, ServiceTask { ip, ready, gone, stop_index, floating_ip }): (u32, ServiceTask)| {
+            internal::ServiceTask {
+                slot,
+                ip: ip.to_string(),
+                ready,
+                gone,
+                stop_index,
+                floating_ip: floating_ip.map(|address| address.to_string()).unwrap_or_default(),
+            }
+        };
     internal::Service {
         name: name.into(),
         address: service.address.map(|address| address.to_string()).unwrap_or_default(),
@@ -117,8 +134,9 @@ impl TryFrom<internal::CatalogChange> for CatalogChange {
             let known = CatalogNode { ip, public_key: node.public_key, mtu: node.mtu };
             Ok((parsed(&node.underlay_ip, "catalog.nodes.underlay_ip")?, known))
         };
-        let nodes =
-            change.nodes.map(|all| all.nodes.into_iter().map(node).collect::<Result<_, ValidationError>>());
+        let nodes = change
+            .nodes
+            .map(|all| all.nodes.into_iter().map(node).collect::<Result<_, ValidationError>>());
         Ok(CatalogChange {
             is_full: change.full,
             has_more: change.has_more,
@@ -170,8 +188,9 @@ impl TryFrom<internal::ServicePort> for Port {
     type Error = ValidationError;
     fn try_from(port: internal::ServicePort) -> Result<Self, ValidationError> {
         let field = "catalog.ports";
-        let number =
-            |port| u16::try_from(port).map_err(|_| ValidationError::field(field, "has an invalid port"));
+        let number = |port| {
+            u16::try_from(port).map_err(|_| ValidationError::field(field, "has an invalid port"))
+        };
         Ok(Port {
             name: port.name,
             port: number(port.port)?,
@@ -187,8 +206,9 @@ fn addresses(texts: &[String], field: &str) -> Result<BTreeSet<Ipv4Addr>, Valida
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::spec::{Port, Protocol};
+
+    use super::*;
 
     #[test]
     fn endpoint_messages_round_trip() {
@@ -199,16 +219,32 @@ mod tests {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),
             tasks: [(
                 3,
-                ServiceTask { ip: task, ready: true, gone: true, stop_index: 7, floating_ip: Some(task) },
+                ServiceTask {
+                    ip: task,
+                    ready: true,
+                    gone: true,
+                    stop_index: 7,
+                    floating_ip: Some(task),
+                },
             )]
             .into(),
-            ports: vec![Port { name: "web".into(), port: 80, protocol: Protocol::Udp, publish: Some(81) }],
+            ports: vec![Port {
+                name: "web".into(),
+                port: 80,
+                protocol: Protocol::Udp,
+                publish: Some(81),
+            }],
             session_affinity: SessionAffinity::ClientIp,
         };
-        let services = [("shop".parse().unwrap(), Some(service)), ("old".parse().unwrap(), None)].into();
+        let services =
+            [("shop".parse().unwrap(), Some(service)), ("old".parse().unwrap(), None)].into();
         let known = CatalogNode { ip: gone, public_key: "key".into(), mtu: 1450 };
-        let catalog =
-            CatalogChange { is_full: true, has_more: true, services, nodes: Some([(node, known)].into()) };
+        let catalog = CatalogChange {
+            is_full: true,
+            has_more: true,
+            services,
+            nodes: Some([(node, known)].into()),
+        };
         let position = Some(dray_model::LogPosition {
             cluster: dray_model::ClusterId(1),
             generation: 2,
@@ -233,11 +269,17 @@ mod tests {
             catalog: true,
         };
         assert_eq!(
-            EndpointSubscription::try_from(internal::EndpointSubscriptionRequest::from(subscription.clone())),
+            EndpointSubscription::try_from(internal::EndpointSubscriptionRequest::from(
+                subscription.clone()
+            )),
             Ok(subscription)
         );
-        let wrong =
-            internal::EndpointSubscriptionRequest { subscribe: vec!["redis-0".into()], ..Default::default() };
-        assert!(EndpointSubscription::try_from(wrong).unwrap_err().to_string().contains("subscribe"));
+        let wrong = internal::EndpointSubscriptionRequest {
+            subscribe: vec!["redis-0".into()],
+            ..Default::default()
+        };
+        assert!(
+            EndpointSubscription::try_from(wrong).unwrap_err().to_string().contains("subscribe")
+        );
     }
 }

@@ -1,14 +1,15 @@
 //! Conversions between the model's enums and protobuf's.
 
-use super::ValidationError;
-use crate::{internal, v1};
 use dray_model::{
-    balancer, checkpoint, event, health, image, ingress, job, maintenance, migration, node, secret, spec,
-    task, update,
+    balancer, checkpoint, event, health, image, ingress, job, maintenance, migration, node, secret,
+    spec, task, update,
 };
 
-/// Implements the conversions between a model enum and a protobuf enum, whose `UNSPECIFIED` is an error. A
-/// variant whose protobuf name differs is written `Model = Wire`.
+use super::ValidationError;
+use crate::{internal, v1};
+
+/// Implements the conversions between a model enum and a protobuf enum, whose `UNSPECIFIED` is an
+/// error. A variant whose protobuf name differs is written `Model = Wire`.
 macro_rules! enums {
     ($($model:ty = $wire:ty { $($variant:ident $(= $renamed:ident)?),+ })+) => {$(
         impl From<$model> for $wire {

@@ -1,13 +1,15 @@
 //! Conversions for migrations: parameters, statistics and agent reports.
 
-use super::{ValidationError, each, enumerated, if_set, parsed, required, same_fields};
-use crate::time::{WireTime, from_ms, from_us};
-use crate::{internal, v1 as wire};
 use dray_model::assignment::{MigrationAssignment, MigrationReport};
 use dray_model::ids::MigrationId;
 use dray_model::migration::{
-    MigrationParams, MigrationStats, MigrationStep, Milestone, PreCopyRound, TransferBytes, TransferStatus,
+    MigrationParams, MigrationStats, MigrationStep, Milestone, PreCopyRound, TransferBytes,
+    TransferStatus,
 };
+
+use super::{ValidationError, each, enumerated, if_set, parsed, required, same_fields};
+use crate::time::{WireTime, from_ms, from_us};
+use crate::{internal, v1 as wire};
 
 impl From<MigrationParams> for wire::MigrationParams {
     fn from(params: MigrationParams) -> Self {
@@ -95,7 +97,9 @@ impl From<PreCopyRound> for wire::PreCopyRound {
 }
 
 impl From<wire::PreCopyRound> for PreCopyRound {
-    fn from(wire::PreCopyRound { number, sent_bytes, dirty_bytes, duration }: wire::PreCopyRound) -> Self {
+    fn from(
+        wire::PreCopyRound { number, sent_bytes, dirty_bytes, duration }: wire::PreCopyRound,
+    ) -> Self {
         PreCopyRound { number, sent_bytes, dirty_bytes, took_us: duration.us() }
     }
 }
@@ -164,7 +168,12 @@ impl TryFrom<wire::MigrationStep> for MigrationStep {
         let wire::MigrationStep { side, name, started_at, duration } = step;
         let started_us = started_at.us();
         let took_us = duration.us();
-        Ok(MigrationStep { side: enumerated::<wire::Side, _>(side, "side")?, name, started_us, took_us })
+        Ok(MigrationStep {
+            side: enumerated::<wire::Side, _>(side, "side")?,
+            name,
+            started_us,
+            took_us,
+        })
     }
 }
 

@@ -1,14 +1,15 @@
 //! Conversions for the parts of tasks and nodes that agents report.
 
-use super::{ValidationError, parsed, same_fields};
-use crate::time::{WireTime, from_ms};
-use crate::{internal, v1 as wire};
 use dray_model::CpuFeatures;
 use dray_model::ids::NodeName;
 use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::resources::ResourceAmounts;
 use dray_model::task::{Exit, TransferPhase};
 use dray_model::validate::{CPU_MAX, MEMORY_MAX};
+
+use super::{ValidationError, parsed, same_fields};
+use crate::time::{WireTime, from_ms};
+use crate::{internal, v1 as wire};
 
 impl From<TransferPhase> for wire::TransferPhase {
     fn from(phase: TransferPhase) -> Self {
@@ -75,8 +76,8 @@ impl From<Capabilities> for wire::NodeCapabilities {
     }
 }
 
-/// Converts a node's capabilities from protobuf. Drops dirty page tracking methods that this binary does not
-/// know, because it could not select them anyway.
+/// Converts a node's capabilities from protobuf. Drops dirty page tracking methods that this binary
+/// does not know, because it could not select them anyway.
 impl From<wire::NodeCapabilities> for Capabilities {
     fn from(c: wire::NodeCapabilities) -> Self {
         Capabilities {
@@ -95,7 +96,12 @@ impl From<wire::NodeCapabilities> for Capabilities {
             common_settings: c.common_settings,
             mtu: c.mtu,
             counted: c.counted,
-            addresses: c.addresses.iter().filter_map(|text| text.parse().ok()).take(ADDRESSES_MAX).collect(),
+            addresses: c
+                .addresses
+                .iter()
+                .filter_map(|text| text.parse().ok())
+                .take(ADDRESSES_MAX)
+                .collect(),
             allows_commands: c.allows_commands,
             shares: c.shares,
             cpu_features: CpuFeatures {
@@ -137,7 +143,10 @@ impl TryFrom<internal::Hello> for (NodeName, NodeInfo) {
         };
         // Reported usage is clamped to the capacity, so the capacity must be bounded, too.
         if info.capacity.cpu_millis > 16 * CPU_MAX || info.capacity.memory_bytes > MEMORY_MAX {
-            return Err(ValidationError::field("capacity", "exceeds the maximum supported node size"));
+            return Err(ValidationError::field(
+                "capacity",
+                "exceeds the maximum supported node size",
+            ));
         }
         Ok((parsed(&hello.name, "name")?, info))
     }

@@ -1,9 +1,10 @@
-//! Protobuf conversions for agents' resource usage reports. They never fail: entries with an invalid task id
-//! are skipped, and the receiver caps the values at the node's capacity.
+//! Protobuf conversions for agents' resource usage reports. They never fail: entries with an
+//! invalid task id are skipped, and the receiver caps the values at the node's capacity.
 
-use crate::{internal, v1 as wire};
 use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory};
 use dray_model::{NodeName, TaskId};
+
+use crate::{internal, v1 as wire};
 
 /// Converts what `node` has measured at a time in Unix milliseconds. Zero omits the time.
 pub fn usage_sample(at_ms: u64, node: &NodeName, usage: TaskUsage) -> wire::UsageSample {
@@ -47,14 +48,20 @@ impl From<wire::TaskUsage> for TaskUsage {
 impl From<&NodeUsage> for internal::UsageReport {
     fn from(usage: &NodeUsage) -> Self {
         let tasks = usage.tasks.iter().map(|(task, usage)| (task.to_string(), (*usage).into()));
-        internal::UsageReport { tasks: tasks.collect(), other: Some(usage.other.into()), histories: None }
+        internal::UsageReport {
+            tasks: tasks.collect(),
+            other: Some(usage.other.into()),
+            histories: None,
+        }
     }
 }
 
 impl From<&internal::UsageReport> for NodeUsage {
     fn from(report: &internal::UsageReport) -> Self {
-        let tasks =
-            report.tasks.iter().filter_map(|(task, usage)| Some((task.parse().ok()?, (*usage).into())));
+        let tasks = report
+            .tasks
+            .iter()
+            .filter_map(|(task, usage)| Some((task.parse().ok()?, (*usage).into())));
         NodeUsage { tasks: tasks.collect(), other: report.other.unwrap_or_default().into() }
     }
 }
@@ -74,7 +81,8 @@ pub fn histories_to_wire(histories: &UsageHistories) -> internal::UsageHistories
 /// Converts usage histories from a protobuf message that was received at `now_ms`.
 pub fn histories_from_wire(histories: &internal::UsageHistories, now_ms: u64) -> UsageHistories {
     let one = |one: &internal::UsageHistory| {
-        let mut history = UsageHistory::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
+        let mut history =
+            UsageHistory::from_slots(&one.cpu_millis, one.span_ms, one.peak_bytes, now_ms);
         history.growth_bytes_per_s = one.growth_bytes_per_s;
         history
     };
@@ -85,13 +93,23 @@ pub fn histories_from_wire(histories: &internal::UsageHistories, now_ms: u64) ->
     }
 }
 
-/// Builds a node's resource usage report from each task's latest sample, with the full usage histories
-/// attached.
+/// Builds a node's resource usage report from each task's latest sample, with the full usage
+/// histories attached.
 pub fn report_with_histories(histories: &UsageHistories) -> internal::UsageReport {
-    internal::UsageReport { histories: Some(histories_to_wire(histories)), ..(&histories.last()).into() }
+    internal::UsageReport {
+        histories: Some(histories_to_wire(histories)),
+        ..(&histories.last()).into()
+    }
 }
 
-/// Splits a usage report that was received at `now_ms` into the current usage and the attached histories.
-pub fn report_from_wire(report: &internal::UsageReport, now_ms: u64) -> (NodeUsage, UsageHistories) {
-    (report.into(), report.histories.as_ref().map(|all| histories_from_wire(all, now_ms)).unwrap_or_default())
+/// Splits a usage report that was received at `now_ms` into the current usage and the attached
+/// histories.
+pub fn report_from_wire(
+    report: &internal::UsageReport,
+    now_ms: u64,
+) -> (NodeUsage, UsageHistories) {
+    (
+        report.into(),
+        report.histories.as_ref().map(|all| histories_from_wire(all, now_ms)).unwrap_or_default(),
+    )
 }

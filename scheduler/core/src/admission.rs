@@ -1,10 +1,11 @@
-//! Decides when a newly elected Raft leader may start sending assignments (the tasks to run) to node agents.
+//! Decides when a newly elected Raft leader may start sending assignments (the tasks to run) to
+//! node agents.
 //!
-//! Schedulers restored from an old backup can't detect that on their own. Their Raft log assigns migrated
-//! tasks to their former nodes and lacks newer tasks, so following it would run some tasks twice and stop
-//! others. Only the agents can detect it: each reports the latest log position it has acted on. After an
-//! outage, the leader waits for these reports (the *roll call*). If one is ahead of the log, it blocks all
-//! changes until an operator intervenes (the *hold*).
+//! Schedulers restored from an old backup can't detect that on their own. Their Raft log assigns
+//! migrated tasks to their former nodes and lacks newer tasks, so following it would run some tasks
+//! twice and stop others. Only the agents can detect it: each reports the latest log position it
+//! has acted on. After an outage, the leader waits for these reports (the *roll call*). If one is
+//! ahead of the log, it blocks all changes until an operator intervenes (the *hold*).
 //!
 //! ```text
 //! elected --after an outage--> roll call --all ready nodes answered, or a lease has passed--> open
@@ -13,27 +14,29 @@
 //!                                  '--a node is ahead of the log--> on hold <-------------------'
 //! ```
 //!
-//! During a roll call or a hold, the leader plans nothing, sends no assignments and renews no leases. Agents
-//! see this as an outage of all schedulers, which doesn't affect containers. The hold is replicated in the
-//! log; the roll call is only in the leader's memory.
+//! During a roll call or a hold, the leader plans nothing, sends no assignments and renews no
+//! leases. Agents see this as an outage of all schedulers, which doesn't affect containers. The
+//! hold is replicated in the log; the roll call is only in the leader's memory.
 //!
-//! A restore or a recovery starts on hold. Agents report their assignments to a cluster on hold, which adopts them
-//! when an operator resumes it (`apply/adoption.rs`).
+//! A restore or a recovery starts on hold. Agents report their assignments to a cluster on hold,
+//! which adopts them when an operator resumes it (`apply/adoption.rs`).
 
-use crate::state::State;
-use dray_model::{LogPosition, NodeName};
 use std::collections::BTreeSet;
 
-/// Decides whether a Raft leader may serve agents, or must first check that its log is not older than what
-/// they have acted on. Times are milliseconds on the scheduler's monotonic clock.
+use dray_model::{LogPosition, NodeName};
+
+use crate::state::State;
+
+/// Decides whether a Raft leader may serve agents, or must first check that its log is not older
+/// than what they have acted on. Times are milliseconds on the scheduler's monotonic clock.
 #[derive(Debug, Clone)]
 pub struct Admission {
     lease_ms: u64,
-    /// Start and end of the latest period in which this scheduler process knew of a Raft leader, ignoring
-    /// short gaps.
+    /// Start and end of the latest period in which this scheduler process knew of a Raft leader,
+    /// ignoring short gaps.
     leader_known_ms: Option<(u64, u64)>,
-    /// Whether this scheduler's Raft log is known to be the one that agents have been following, and not an
-    /// old backup.
+    /// Whether this scheduler's Raft log is known to be the one that agents have been following,
+    /// and not an old backup.
     is_trusted: bool,
     roll_call: RollCall,
 }
@@ -46,17 +49,26 @@ struct RollCall {
 }
 
 impl Admission {
-    /// Creates the admission state of a newly started scheduler, which can't yet rule out that its Raft log
-    /// was restored from an old backup.
+    /// Creates the admission state of a newly started scheduler, which can't yet rule out that its
+    /// Raft log was restored from an old backup.
     pub fn new(lease_ms: u64) -> Admission {
-        Admission { lease_ms, leader_known_ms: None, is_trusted: false, roll_call: RollCall::default() }
+        Admission {
+            lease_ms,
+            leader_known_ms: None,
+            is_trusted: false,
+            roll_call: RollCall::default(),
+        }
     }
 
-    /// Records whether this scheduler knows of a Raft leader (possibly itself). Call several times per lease
-    /// duration, on followers too.
+    /// Records whether this scheduler knows of a Raft leader (possibly itself). Call several times
+    /// per lease duration, on followers too.
     pub fn observe(&mut self, state: &State, has_leader: bool, now_ms: u64) {
         // A gap of up to half a lease is too short for a restore from backup.
-        if self.leader_known_ms.take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2).is_some() {
+        if self
+            .leader_known_ms
+            .take_if(|(_, until_ms)| now_ms - *until_ms > self.lease_ms / 2)
+            .is_some()
+        {
             self.is_trusted = false;
         }
         if has_leader {
@@ -68,12 +80,19 @@ impl Admission {
         self.is_trusted |= state.identity().cluster().is_none();
     }
 
-    /// Whether a node that is ahead of the log is to put the cluster on hold, or be added to the hold.
+    /// Whether a node that is ahead of the log is to put the cluster on hold, or be added to the
+    /// hold.
     ///
-    /// A node that has reported its position to the leader of this term (the roll call) can't legitimately be ahead
-    /// of it, so a malicious node can't halt the cluster repeatedly. The exception is a node that has followed the
-    /// schedulers of an earlier generation since.
-    pub fn may_hold(&mut self, state: &State, term: u64, node: &NodeName, seen: &LogPosition) -> bool {
+    /// A node that has reported its position to the leader of this term (the roll call) can't
+    /// legitimately be ahead of it, so a malicious node can't halt the cluster repeatedly. The
+    /// exception is a node that has followed the schedulers of an earlier generation since.
+    pub fn may_hold(
+        &mut self,
+        state: &State,
+        term: u64,
+        node: &NodeName,
+        seen: &LogPosition,
+    ) -> bool {
         let identity = state.identity();
         let is_new = match identity.hold() {
             Some(hold) => !hold.nodes.contains_key(node),
@@ -82,19 +101,22 @@ impl Admission {
         is_new || !self.roll_call_of(term).responded.contains(node)
     }
 
-    /// Records that a node has reported its Raft log position to the new leader. Call once the log contains
-    /// either that position, or the cluster hold (a stop of all changes) that the node caused by being ahead.
+    /// Records that a node has reported its Raft log position to the new leader. Call once the log
+    /// contains either that position, or the cluster hold (a stop of all changes) that the node
+    /// caused by being ahead.
     pub fn record_response(&mut self, term: u64, node: &NodeName) {
         self.roll_call_of(term).responded.insert(node.clone());
     }
 
-    /// Whether the leader of this Raft term may plan and serve agents: it no longer waits for the nodes' log
-    /// positions, and the cluster is not on hold.
+    /// Whether the leader of this Raft term may plan and serve agents: it no longer waits for the
+    /// nodes' log positions, and the cluster is not on hold.
     pub fn is_open(&mut self, state: &State, term: u64) -> bool {
         let is_trusted = self.is_trusted;
         let roll_call = self.roll_call_of(term);
         let mut ready = state.ready_nodes();
-        if !roll_call.is_over && (is_trusted || ready.all(|node| roll_call.responded.contains(&node.name))) {
+        if !roll_call.is_over
+            && (is_trusted || ready.all(|node| roll_call.responded.contains(&node.name)))
+        {
             roll_call.is_over = true;
             self.is_trusted = true;
         }
@@ -111,10 +133,11 @@ impl Admission {
 
 #[cfg(test)]
 mod tests {
+    use dray_model::ClusterId;
+
     use super::*;
     use crate::state::ClusterIdentity;
     use crate::testing::cluster;
-    use dray_model::ClusterId;
 
     const LEASE_MS: u64 = 1_000;
 

@@ -1,12 +1,13 @@
-//! Applies commands to the replicated state. Deterministic: the same state and command produce the same
-//! outcome on every scheduler.
+//! Applies commands to the replicated state. Deterministic: the same state and command produce the
+//! same outcome on every scheduler.
 //!
-//! Every precondition is checked here even if the proposer already checked it, because other entries may have
-//! been committed in between. Each function validates before it writes, so a refused command changes nothing.
+//! Every precondition is checked here even if the proposer already checked it, because other
+//! entries may have been committed in between. Each function validates before it writes, so a
+//! refused command changes nothing.
 //!
-//! **Task ownership** changes in only two places: [`tasks::place`] (an unowned task is assigned to a node)
-//! and [`migration_progress`] (a migration commits, from source to target). Both issue a fencing epoch that
-//! was never used before.
+//! **Task ownership** changes in only two places: [`tasks::place`] (an unowned task is assigned to
+//! a node) and [`migration_progress`] (a migration commits, from source to target). Both issue a
+//! fencing epoch that was never used before.
 
 mod abort;
 mod admission;
@@ -78,8 +79,8 @@ pub fn apply(state: &mut State, index: u64, command: &Command) -> Outcome {
     Outcome { result, changes, affected }
 }
 
-/// Whether a node's status report contains nothing new, and so needs no Raft log entry. Every node reports
-/// its full state after an election, which would otherwise cost one entry per node.
+/// Whether a node's status report contains nothing new, and so needs no Raft log entry. Every node
+/// reports its full state after an election, which would otherwise cost one entry per node.
 pub fn is_redundant(state: &State, op: &Op) -> bool {
     let Op::Report(report) = op else { return false };
     let NodeReport { node, tasks, images, checkpoints, disk_pressure, .. } = report;
@@ -87,28 +88,34 @@ pub fn is_redundant(state: &State, op: &Op) -> bool {
         && report.discarded_volumes.is_empty()
         && report.replicas.iter().all(|report| volume_replicas::is_redundant(state, node, report))
         && report.failures.as_ref().is_none_or(|now| {
-            now.is_empty() && state.node(node).is_some_and(|node| node.faults.is_empty() && !node.unprobed)
+            now.is_empty()
+                && state.node(node).is_some_and(|node| node.faults.is_empty() && !node.unprobed)
         })
-        && disk_pressure.is_none_or(|now| state.node(node).is_some_and(|node| node.disk_pressure == now))
+        && disk_pressure
+            .is_none_or(|now| state.node(node).is_some_and(|node| node.disk_pressure == now))
         && tasks.iter().all(|report| report::is_redundant(state, node, report))
         && images.iter().all(|report| images::is_redundant(state, node, report))
         && checkpoints.iter().all(|report| checkpoints::is_redundant(state, node, report))
-        && !(report.all_checkpoints && checkpoints::unreported(state, node, checkpoints).next().is_some())
+        && !(report.all_checkpoints
+            && checkpoints::unreported(state, node, checkpoints).next().is_some())
 }
 
-/// Removes the tasks, migrations and container images that don't concern the reporting node from its status
-/// report, so that they never reach the Raft log.
+/// Removes the tasks, migrations and container images that don't concern the reporting node from
+/// its status report, so that they never reach the Raft log.
 pub fn drop_foreign(state: &State, op: &mut Op) {
     let Op::Report(NodeReport { node, tasks, migrations, images, .. }) = op else { return };
     let node = &*node;
-    tasks.retain(|report| state.task(&report.task).is_some_and(|task| task.node.as_ref() == Some(node)));
+    tasks.retain(|report| {
+        state.task(&report.task).is_some_and(|task| task.node.as_ref() == Some(node))
+    });
     migrations.retain(|report| {
         state.migration(report.migration).is_some_and(|m| m.source == *node || m.target == *node)
     });
     images.retain(|report| images::key(state, report).is_some());
 }
 
-/// Applies a Raft log entry without a command, such as the no-op that Raft appends at the start of a term.
+/// Applies a Raft log entry without a command, such as the no-op that Raft appends at the start of
+/// a term.
 pub fn apply_noop(state: &mut State, index: u64) {
     state.begin(index, 0);
 }
@@ -121,8 +128,12 @@ fn apply_once(state: &mut State, id: &str, command: &Command) -> OpResult {
     }
 
     let reply = apply_command(state, command)?;
-    let request =
-        AppliedRequest { id, user: by.as_deref().unwrap_or_default(), index: state.applied(), digest };
+    let request = AppliedRequest {
+        id,
+        user: by.as_deref().unwrap_or_default(),
+        index: state.applied(),
+        digest,
+    };
     state.requests_mut().remember(request, reply.clone());
     Ok(reply)
 }
@@ -131,7 +142,10 @@ fn apply_command(state: &mut State, command: &Command) -> OpResult {
     if let Some(expected) = &command.precondition
         && *expected != Precondition::of(state, command.by.as_deref(), &expected.workload)
     {
-        return Err(stale(format!("workload {} and the requesting user are unchanged", expected.workload)));
+        return Err(stale(format!(
+            "workload {} and the requesting user are unchanged",
+            expected.workload
+        )));
     }
 
     admission::admit(state, &command.op, apply_op)
@@ -151,9 +165,8 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
             check_etag(state, object, etag).and_then(|()| apply_op(state, op))
         }
         Op::Transaction { steps } => transaction::apply(state, steps),
-        Op::ApplyWorkload { name, labels, spec } => {
-            workloads::apply(state, name, labels, spec).map(|reply| secrets::refresh_pins(state, name, reply))
-        }
+        Op::ApplyWorkload { name, labels, spec } => workloads::apply(state, name, labels, spec)
+            .map(|reply| secrets::refresh_pins(state, name, reply)),
         Op::ScaleWorkload { name, replicas } => workloads::scale(state, name, *replicas),
         Op::RestartWorkload { name } => workloads::restart(state, name),
         Op::DeleteWorkload { name, volumes } => workloads::delete(state, name, *volumes),
@@ -164,7 +177,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::ForceFailover { task } => failover::force(state, task),
         Op::MoveVolume { id, node } => failover::request_move(state, id, node),
         Op::PromoteReplica { id } => failover::promote(state, id),
-        Op::RecordReplicationError { id, reason } => volume_replicas::record_error(state, id, reason),
+        Op::RecordReplicationError { id, reason } => {
+            volume_replicas::record_error(state, id, reason)
+        }
         Op::StartReplication { id, node } => volume_replicas::start(state, id, node),
         Op::DiscardBase { id, node } => volume_bases::discard(state, id, node),
         Op::StopReplication { id } => volume_replicas::stop(state, id),
@@ -179,7 +194,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
             jobs::finish_run(state, workload, *revision, failure.as_deref())
         }
         Op::CompleteUpdate { workload, revision } => updates::complete(state, workload, *revision),
-        Op::FailUpdate { workload, revision, failure } => updates::fail(state, workload, *revision, failure),
+        Op::FailUpdate { workload, revision, failure } => {
+            updates::fail(state, workload, *revision, failure)
+        }
         Op::RecordEvent { object, reason, message } => {
             state.info(object, reason, message);
             Ok(Reply::Done)
@@ -188,7 +205,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::RecordWarnings { node, session, warnings } => {
             nodes::record_warnings(state, node, *session, warnings)
         }
-        Op::RecordSilence { node, session, silent } => nodes::record_silence(state, node, *session, *silent),
+        Op::RecordSilence { node, session, silent } => {
+            nodes::record_silence(state, node, *session, *silent)
+        }
         Op::RecordDrainResult { node, blocked } => nodes::record_drain_result(state, node, blocked),
         Op::Cordon { node } => nodes::cordon(state, node),
         Op::Uncordon { node } => nodes::uncordon(state, node),
@@ -236,12 +255,15 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::Preempt(preemption) => balancing::preempt(state, preemption),
         Op::Autoscale { name, etag, replicas, reason } => {
             check_etag(state, &Change::Workload(name.clone()), etag)?;
-            workloads::scale(state, name, *replicas).inspect(|_| state.info(name, "Autoscaled", reason))
+            workloads::scale(state, name, *replicas)
+                .inspect(|_| state.info(name, "Autoscaled", reason))
         }
         Op::ReserveMigration { id, limits, link_limit } => {
             migrations::reserve(state, *id, limits, *link_limit)
         }
-        Op::ExtendMigration { id, progress_bytes } => migrations::extend(state, *id, *progress_bytes),
+        Op::ExtendMigration { id, progress_bytes } => {
+            migrations::extend(state, *id, *progress_bytes)
+        }
         Op::ForceMigration { id } => migrations::force(state, *id),
         Op::AbortMigration { id, failure } => migrations::abort(state, *id, failure),
         Op::Report(report) => report::apply(state, report),
@@ -261,7 +283,9 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
         Op::HoldCluster { node, seen } => hold::start(state, node, *seen),
         Op::RecordVolumes { node, volumes } => unknown_volumes::record(state, node, volumes),
         Op::RecordHeldNode { node, report } => hold::record(state, node, report),
-        Op::ResumeCluster { ignore_missing_nodes, etag } => hold::resume(state, *ignore_missing_nodes, *etag),
+        Op::ResumeCluster { ignore_missing_nodes, etag } => {
+            hold::resume(state, *ignore_missing_nodes, *etag)
+        }
         Op::ChangeMembership(change) => membership::change(state, change),
         Op::ChangeTrust(change) => trust::change(state, change),
         // Handled by the Raft replica; no effect on the state.
@@ -269,15 +293,17 @@ fn apply_op(state: &mut State, op: &Op) -> OpResult {
     }
 }
 
-/// Refuses a command if the object exists with another etag. A missing object passes, because recreating it
-/// can't overwrite anything.
+/// Refuses a command if the object exists with another etag. A missing object passes, because
+/// recreating it can't overwrite anything.
 fn check_etag(state: &State, object: &Change, given: &str) -> Result<(), Refusal> {
-    let Some(current) = state.etag(object).filter(|current| current != given) else { return Ok(()) };
+    let Some(current) = state.etag(object).filter(|current| current != given) else {
+        return Ok(());
+    };
     Err(Refusal::EtagMismatch { object: object.to_string(), given: given.into(), current })
 }
 
-/// Builds the refusal for a command that the state has outdated. `what` is the precondition that held when
-/// the command was planned and no longer does.
+/// Builds the refusal for a command that the state has outdated. `what` is the precondition that
+/// held when the command was planned and no longer does.
 fn stale(what: String) -> Refusal {
     Refusal::Stale { what }
 }

@@ -1,20 +1,23 @@
 //! Decides which backups are due, and how a backup schedule is doing. The leader runs the backups.
 
-use crate::command::{Op, StatusUpdate};
-use crate::hash::digest_of;
-use crate::state::State;
+use std::collections::BTreeMap;
+
 use dray_model::event::EventLevel;
 use dray_model::object::backup::{BackupResult, BackupScheduleSpec};
 use dray_model::object::{StatusEntry, StoredObject};
 use dray_model::secret::SecretId;
 use dray_model::selector::Labels;
 use dray_model::{Condition, TaskId, namespace};
-use std::collections::BTreeMap;
+
+use crate::command::{Op, StatusUpdate};
+use crate::hash::digest_of;
+use crate::state::State;
 
 const READY: &str = "Ready";
 /// A failed backup is retried after this time, or after its interval if that is shorter.
 const RETRY_MS: u64 = 5 * 60_000;
-/// A backup is overdue once it is late by its interval, but by at least a minute and at most an hour.
+/// A backup is overdue once it is late by its interval, but by at least a minute and at most an
+/// hour.
 const GRACE_MS: (u64, u64) = (60_000, 3_600_000);
 const RUNNING_MAX: usize = 4;
 /// Leaves room for others while a namespace's repositories hang.
@@ -33,7 +36,8 @@ pub struct Backup {
     /// A digest of the fields above and of the secret's values.
     pub inputs: u64,
     pub last: BackupResult,
-    /// Whether a missing repository is created. One that has had backups isn't, because its loss must be noticed.
+    /// Whether a missing repository is created. One that has had backups isn't, because its loss
+    /// must be noticed.
     pub may_create: bool,
     /// The sum of the volumes' sizes.
     pub size_bytes: u64,
@@ -44,7 +48,8 @@ impl Backup {
         u64::try_from(self.spec.interval.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// When to look at the repository next. After a change of the inputs, or of the clock, that is at once.
+    /// When to look at the repository next. After a change of the inputs, or of the clock, that is
+    /// at once.
     fn due_ms(&self, now_ms: u64) -> u64 {
         let last = &self.last;
         match last.error {
@@ -54,35 +59,45 @@ impl Backup {
         }
     }
 
-    /// The number of latest backups to keep. With `keepWithin`, it is what that time normally holds, so that neither
-    /// an outage nor a jump of the clock expires them all.
+    /// The number of latest backups to keep. With `keepWithin`, it is what that time normally
+    /// holds, so that neither an outage nor a jump of the clock expires them all.
     pub fn keep_last(&self) -> Option<u32> {
-        let usual =
-            self.spec.keep_within.map(|within| within.as_millis() / self.spec.interval.as_millis().max(1));
+        let usual = self
+            .spec
+            .keep_within
+            .map(|within| within.as_millis() / self.spec.interval.as_millis().max(1));
         self.spec.keep_last.max(usual.map(|count| u32::try_from(count).unwrap_or(u32::MAX).max(1)))
     }
 
     fn is_overdue(&self, now_ms: u64) -> bool {
         let interval_ms = self.interval_ms();
         self.last.success_ms > 0
-            && now_ms > self.last.success_ms + interval_ms + interval_ms.clamp(GRACE_MS.0, GRACE_MS.1)
+            && now_ms
+                > self.last.success_ms + interval_ms + interval_ms.clamp(GRACE_MS.0, GRACE_MS.1)
     }
 }
 
-/// Returns a backup for each task whose volumes an object selects. Empty unless it is a backup schedule.
+/// Returns a backup for each task whose volumes an object selects. Empty unless it is a backup
+/// schedule.
 pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     let definition = &object.definition;
-    let (Some(spec), Some(secret)) = (definition.spec.as_backup_schedule(), definition.secret()) else {
+    let (Some(spec), Some(secret)) = (definition.spec.as_backup_schedule(), definition.secret())
+    else {
         return Vec::new();
     };
     let mut tasks: BTreeMap<&TaskId, BTreeMap<String, u64>> = BTreeMap::new();
     let none = Labels::new();
-    for volume in
-        state.volumes_in(definition.namespace().unwrap_or_default()).filter(|volume| !volume.id.is_detached())
+    for volume in state
+        .volumes_in(definition.namespace().unwrap_or_default())
+        .filter(|volume| !volume.id.is_detached())
     {
-        let labels = state.workload(&volume.id.task.workload).map_or(&none, |workload| &workload.labels);
+        let labels =
+            state.workload(&volume.id.task.workload).map_or(&none, |workload| &workload.labels);
         if spec.selector.selects(labels) {
-            tasks.entry(&volume.id.task).or_default().insert(volume.id.to_string(), volume.created_ms);
+            tasks
+                .entry(&volume.id.task)
+                .or_default()
+                .insert(volume.id.to_string(), volume.created_ms);
         }
     }
     let values = state.secret(&secret).map(|secret| &secret.values);
@@ -115,20 +130,23 @@ pub fn of_schedule(state: &State, object: &StoredObject) -> Vec<Backup> {
     tasks.into_iter().map(backup).collect()
 }
 
-/// Returns the backups that may run. A cluster on hold runs none, because its state may be outdated.
+/// Returns the backups that may run. A cluster on hold runs none, because its state may be
+/// outdated.
 pub fn active(state: &State) -> Vec<Backup> {
     let all = state.objects().values().flat_map(|object| of_schedule(state, object));
     all.filter(|backup| !backup.spec.suspended && state.identity().hold().is_none()).collect()
 }
 
-/// Chooses the backups to start, the longest waiting first. A repository serves one at a time, because deleting
-/// expired backups locks it.
+/// Chooses the backups to start, the longest waiting first. A repository serves one at a time,
+/// because deleting expired backups locks it.
 pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -> Vec<&'a Backup> {
-    let mut due: Vec<&Backup> = active.iter().filter(|backup| backup.due_ms(now_ms) <= now_ms).collect();
+    let mut due: Vec<&Backup> =
+        active.iter().filter(|backup| backup.due_ms(now_ms) <= now_ms).collect();
     due.sort_by_key(|backup| backup.last.attempt_ms);
     let mut busy = running.to_vec();
     for backup in due {
-        let neighbors = busy.iter().filter(|other| other.task.namespace() == backup.task.namespace()).count();
+        let neighbors =
+            busy.iter().filter(|other| other.task.namespace() == backup.task.namespace()).count();
         let is_locked = busy.iter().any(|other| other.spec.repository == backup.spec.repository);
         if busy.len() < RUNNING_MAX && neighbors < RUNNING_PER_NAMESPACE_MAX && !is_locked {
             busy.push(backup);
@@ -137,27 +155,35 @@ pub fn to_start<'a>(active: &'a [Backup], running: &[&'a Backup], now_ms: u64) -
     busy.split_off(running.len())
 }
 
-/// Returns the operation that records an attempt, and forgets the tasks that are no longer selected. Only the first
-/// of several failures is an event.
+/// Returns the operation that records an attempt, and forgets the tasks that are no longer
+/// selected. Only the first of several failures is an event.
 pub fn record(state: &State, backup: &Backup, result: BackupResult) -> Option<Op> {
     let object = state.objects().get(&backup.schedule)?;
     let task = backup.task.to_string();
     let selected = of_schedule(state, object);
     selected.iter().find(|current| current.inputs == backup.inputs)?;
-    let mut entries: BTreeMap<_, _> = object.status.keys().map(|task| (task.clone(), None)).collect();
+    let mut entries: BTreeMap<_, _> =
+        object.status.keys().map(|task| (task.clone(), None)).collect();
     for current in selected {
         entries.remove(&current.task.to_string());
     }
     let event = match (&backup.last.error, &result.error) {
         (Some(_), Some(_)) if backup.last.inputs == backup.inputs => None,
-        (_, Some(error)) => Some((EventLevel::Warning, "BackupFailed".into(), format!("{task}: {error}"))),
+        (_, Some(error)) => {
+            Some((EventLevel::Warning, "BackupFailed".into(), format!("{task}: {error}")))
+        }
         (Some(_), None) => {
             Some((EventLevel::Info, "BackupRecovered".into(), format!("{task} is backed up again")))
         }
         (None, None) => None,
     };
     entries.insert(task, Some(StatusEntry::Backup(result)));
-    let update = StatusUpdate { key: backup.schedule.clone(), created_ms: object.created_ms, entries, event };
+    let update = StatusUpdate {
+        key: backup.schedule.clone(),
+        created_ms: object.created_ms,
+        entries,
+        event,
+    };
     Some(Op::RecordStatus(update.into()))
 }
 
@@ -183,13 +209,15 @@ pub fn condition(spec: &BackupScheduleSpec, backups: &[Backup], now_ms: u64) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use dray_model::object::{ObjectDefinition, ObjectSpec};
+    use dray_model::secret::{PutMode, SecretKind};
+
     use super::*;
     use crate::command::SecretWrite;
     use crate::testing::{cluster, run};
     use crate::{Change, Refusal};
-    use dray_model::object::{ObjectDefinition, ObjectSpec};
-    use dray_model::secret::{PutMode, SecretKind};
-    use std::time::Duration;
 
     const MINUTE: u64 = 60_000;
 
@@ -221,8 +249,10 @@ mod tests {
     #[test]
     fn due_time_and_condition_follow_the_last_attempt() {
         let fine = backup("db-0", "/a");
-        let failed =
-            Backup { last: BackupResult { error: Some("no".into()), ..fine.last.clone() }, ..fine.clone() };
+        let failed = Backup {
+            last: BackupResult { error: Some("no".into()), ..fine.last.clone() },
+            ..fine.clone()
+        };
         let changed = Backup { inputs: 2, ..failed.clone() };
         for (backup, minute, is_due, reason) in [
             (&fine, 159, false, "BackedUp"),
@@ -235,7 +265,8 @@ mod tests {
         ] {
             let all = std::slice::from_ref(backup);
             let now_ms = minute * MINUTE;
-            let found = (!to_start(all, &[], now_ms).is_empty(), condition(&fine.spec, all, now_ms).reason);
+            let found =
+                (!to_start(all, &[], now_ms).is_empty(), condition(&fine.spec, all, now_ms).reason);
             assert_eq!(found, (is_due, reason), "minute {minute}");
         }
         assert_eq!(condition(&fine.spec, &[], 0).reason, "NoVolumes");
@@ -277,23 +308,33 @@ mod tests {
         let mut state = cluster(1);
         let Backup { schedule: key, spec, secret: id, last, .. } = backup("db-0", "/a");
         let spec = ObjectSpec::BackupSchedule(spec);
-        let put =
-            Op::PutObject(ObjectDefinition { name: "hourly".into(), labels: Labels::new(), spec }.into());
+        let put = Op::PutObject(
+            ObjectDefinition { name: "hourly".into(), labels: Labels::new(), spec }.into(),
+        );
         assert!(matches!(run(&mut state, put.clone()), Err(Refusal::Invalid { .. })));
         let (values, deferred, project) = Default::default();
-        let write = SecretWrite { id: id.clone(), values, mode: PutMode::Create, deferred, project };
+        let write =
+            SecretWrite { id: id.clone(), values, mode: PutMode::Create, deferred, project };
         run(&mut state, Op::PutSecret(write)).unwrap();
         run(&mut state, put).unwrap();
-        assert!(matches!(run(&mut state, Op::DeleteSecret { id }), Err(Refusal::SecretInUse { .. })));
+        assert!(matches!(
+            run(&mut state, Op::DeleteSecret { id }),
+            Err(Refusal::SecretInUse { .. })
+        ));
 
         let etag = state.etag(&Change::Object(key.clone()));
         let created_ms = state.objects()[&key].created_ms;
         let status = |created_ms| {
             let entries = [("db-0".into(), Some(StatusEntry::Backup(last.clone())))].into();
-            Op::RecordStatus(StatusUpdate { key: key.clone(), created_ms, entries, event: None }.into())
+            Op::RecordStatus(
+                StatusUpdate { key: key.clone(), created_ms, entries, event: None }.into(),
+            )
         };
         assert!(run(&mut state, status(created_ms - 1)).is_err());
         run(&mut state, status(created_ms)).unwrap();
-        assert_eq!((state.objects()[&key].status.len(), state.etag(&Change::Object(key.clone()))), (1, etag));
+        assert_eq!(
+            (state.objects()[&key].status.len(), state.etag(&Change::Object(key.clone()))),
+            (1, etag)
+        );
     }
 }

@@ -11,8 +11,8 @@
 //! consolidate  bring an empty node into use, or empty a node
 //! ```
 //!
-//! No pass undoes an earlier one, and a task's migration price doubles with each recent migration, so the
-//! balancer converges under constant load.
+//! No pass undoes an earlier one, and a task's migration price doubles with each recent migration,
+//! so the balancer converges under constant load.
 
 mod autoscale;
 mod capacity;
@@ -23,19 +23,20 @@ mod relief;
 mod rounds;
 mod rules;
 
-pub use crate::command::RebalanceTrigger;
+use std::collections::BTreeMap;
+
+use dray_model::NodeName;
+use dray_model::balancer::BalancerMode;
 pub use explain::{Explanation, explain_node, explain_task, recommended_requests};
+use planner::Planner;
 pub use planner::expected_freeze_ms;
 pub use rounds::Balancer;
 
+pub use crate::command::RebalanceTrigger;
 use crate::command::{PlannedMigration, Preemption};
 use crate::load::{ClusterLoad, NodeLoad};
 use crate::outcome::BlockedTask;
 use crate::state::State;
-use dray_model::NodeName;
-use dray_model::balancer::BalancerMode;
-use planner::Planner;
-use std::collections::BTreeMap;
 
 /// Maximum number of migrations in one plan, and of concurrent migrations started by the balancer.
 pub const MIGRATIONS_MAX: u32 = 100;
@@ -55,7 +56,12 @@ pub struct BalancePlan {
 }
 
 /// Plans one round of load balancing: which tasks to migrate or preempt.
-pub fn balance(state: &State, loads: &ClusterLoad, now_ms: u64, trigger: RebalanceTrigger) -> BalancePlan {
+pub fn balance(
+    state: &State,
+    loads: &ClusterLoad,
+    now_ms: u64,
+    trigger: RebalanceTrigger,
+) -> BalancePlan {
     run_passes(state, loads, now_ms, trigger).finish()
 }
 

@@ -1,20 +1,22 @@
-//! Queries about checkpoints: where their files belong, which can be restored, and whether a new one can be
-//! taken.
+//! Queries about checkpoints: where their files belong, which can be restored, and whether a new
+//! one can be taken.
 //!
-//! An incremental checkpoint can be restored only together with the whole chain of base checkpoints that it
-//! builds on.
+//! An incremental checkpoint can be restored only together with the whole chain of base checkpoints
+//! that it builds on.
 
-use crate::refusal::Refusal;
-use crate::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::checkpoint::CheckpointOrigin;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::node::Capabilities;
 use dray_model::spec::{NodeLossPolicy, Template};
 use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase, Workload};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Iterates over a checkpoint and then, if it is incremental, the chain of base checkpoints that it builds
-/// on.
+use crate::refusal::Refusal;
+use crate::state::State;
+
+/// Iterates over a checkpoint and then, if it is incremental, the chain of base checkpoints that it
+/// builds on.
 pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item = &'a Checkpoint> {
     let base = |one: &&'a Checkpoint| state.checkpoint(one.subject.base.as_ref()?);
     // Bases that were adopted from a node may form a cycle.
@@ -23,11 +25,14 @@ pub fn chain<'a>(state: &'a State, first: &'a Checkpoint) -> impl Iterator<Item 
 
 /// The task's in-progress checkpoint, if any.
 pub(crate) fn in_progress<'a>(state: &'a State, task: &TaskId) -> Option<&'a Checkpoint> {
-    state.checkpoints().values().find(|c| c.phase == CheckpointPhase::Taking && c.subject.task == *task)
+    state
+        .checkpoints()
+        .values()
+        .find(|c| c.phase == CheckpointPhase::Taking && c.subject.task == *task)
 }
 
-/// The nodes that should hold each checkpoint file: those chosen to keep a copy, and those restoring a task
-/// from it. Each also needs the base checkpoints that it builds on.
+/// The nodes that should hold each checkpoint file: those chosen to keep a copy, and those
+/// restoring a task from it. Each also needs the base checkpoints that it builds on.
 pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
     let shares = state.checkpoints().values().map(|c| (c, state.checkpoint_keepers(&c.name)));
     let restored = state.restoring().filter_map(|(task, checkpoint)| {
@@ -42,13 +47,14 @@ pub(crate) fn desired_holders(state: &State) -> BTreeMap<&CheckpointName, BTreeS
     wanted
 }
 
-/// The checkpoint files that are on more nodes than needed, each with the nodes that should keep it. A file
-/// is omitted until all of those have it, because the other nodes then delete their copies, which might be
-/// the last.
+/// The checkpoint files that are on more nodes than needed, each with the nodes that should keep
+/// it. A file is omitted until all of those have it, because the other nodes then delete their
+/// copies, which might be the last.
 pub(crate) fn over_replicated(state: &State) -> BTreeMap<CheckpointName, BTreeSet<NodeName>> {
     let surplus = desired_holders(state).into_iter().filter(|(name, nodes)| {
         let holders = state.checkpoint(name).map(|checkpoint| &checkpoint.holders);
-        let all_have_it = |holders: &BTreeSet<NodeName>| nodes.iter().all(|node| holders.contains(*node));
+        let all_have_it =
+            |holders: &BTreeSet<NodeName>| nodes.iter().all(|node| holders.contains(*node));
         !nodes.is_empty() && holders.is_some_and(|all| all.len() > nodes.len() && all_have_it(all))
     });
     surplus.map(|(name, nodes)| (name.clone(), nodes.into_iter().cloned().collect())).collect()
@@ -59,8 +65,8 @@ fn has_holder(state: &State, checkpoint: &Checkpoint) -> bool {
     checkpoint.holders.iter().any(|name| state.is_ready(name))
 }
 
-/// Whether the files of the checkpoint, and of all base checkpoints that it builds on, are each on a ready
-/// node.
+/// Whether the files of the checkpoint, and of all base checkpoints that it builds on, are each on
+/// a ready node.
 pub(crate) fn is_available(state: &State, checkpoint: &Checkpoint) -> bool {
     chain(state, checkpoint).all(|one| has_holder(state, one))
 }
@@ -73,10 +79,15 @@ pub fn restorable<'a>(state: &'a State, name: &CheckpointName) -> Result<&'a Che
     let unknown = || Refusal::UnknownCheckpoint { name: name.clone() };
     let checkpoint = state.checkpoint(name).filter(|c| !c.deleted).ok_or_else(unknown)?;
     if !checkpoint.is_ready() {
-        return Err(Refusal::CheckpointNotReady { name: name.clone(), why: why_not_ready(checkpoint) });
+        return Err(Refusal::CheckpointNotReady {
+            name: name.clone(),
+            why: why_not_ready(checkpoint),
+        });
     }
     match chain(state, checkpoint).find(|one| !has_holder(state, one)) {
-        Some(missing) => Err(Refusal::CheckpointUnavailable { name: name.clone(), nodes: holders(missing) }),
+        Some(missing) => {
+            Err(Refusal::CheckpointUnavailable { name: name.clone(), nodes: holders(missing) })
+        }
         None => Ok(checkpoint),
     }
 }
@@ -119,14 +130,21 @@ impl<'a> StartSource<'a> {
     }
 }
 
-/// Chooses what a task that is being placed starts from: the checkpoint that a user requested, its newest
-/// checkpoint if its node was lost and `onNodeLoss` is `restore`, or else its container image.
-pub(crate) fn start_source<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
+/// Chooses what a task that is being placed starts from: the checkpoint that a user requested, its
+/// newest checkpoint if its node was lost and `onNodeLoss` is `restore`, or else its container
+/// image.
+pub(crate) fn start_source<'a>(
+    state: &'a State,
+    task: &Task,
+    workload: &Workload,
+) -> StartSource<'a> {
     if let Some(name) = &task.restore {
         let template = state.template(&workload.name, workload.revision);
         let fits = |taken: &Template| template.is_some_and(|now| taken.can_update_in_place(now));
         let why = match state.checkpoint(name) {
-            Some(chosen) if fits(&chosen.subject.spec.template) => return StartSource::Checkpoint(chosen),
+            Some(chosen) if fits(&chosen.subject.spec.template) => {
+                return StartSource::Checkpoint(chosen);
+            }
             Some(_) => format!("checkpoint {name} was taken with a different template"),
             None => format!("checkpoint {name} no longer exists"),
         };
@@ -134,16 +152,20 @@ pub(crate) fn start_source<'a>(state: &'a State, task: &Task, workload: &Workloa
     }
     let lost = task.node.is_some() && task.observed.phase != TaskPhase::Stopped;
     match workload.spec.node_loss() {
-        NodeLossPolicy::Restore if lost && task.desired == DesiredState::Run => newest(state, task, workload),
-        NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => StartSource::Image,
+        NodeLossPolicy::Restore if lost && task.desired == DesiredState::Run => {
+            newest(state, task, workload)
+        }
+        NodeLossPolicy::Restore | NodeLossPolicy::Restart | NodeLossPolicy::Wait => {
+            StartSource::Image
+        }
     }
 }
 
 /// The newest checkpoint that the task could be restored from now.
 fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource<'a> {
     let found = state.checkpoints().values().filter(|c| {
-        // Ignore earlier revisions, even with the same template: restarting a workload is meant to discard
-        // its state.
+        // Ignore earlier revisions, even with the same template: restarting a workload is meant to
+        // discard its state.
         let same = c.subject.task == task.id && c.subject.revision == workload.revision;
         // Ignore checkpoints of an earlier task with the same name, and imported ones.
         let own = c.created_ms >= task.created_ms && c.reason != CheckpointOrigin::Import;
@@ -155,8 +177,9 @@ fn newest<'a>(state: &'a State, task: &Task, workload: &Workload) -> StartSource
     }
 }
 
-/// The checkpoint to restore a task from after its node rebooted, chosen as after a node loss. Tasks with
-/// volumes get none, because the volumes survive a reboot and are newer than any checkpoint.
+/// The checkpoint to restore a task from after its node rebooted, chosen as after a node loss.
+/// Tasks with volumes get none, because the volumes survive a reboot and are newer than any
+/// checkpoint.
 pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Checkpoint> {
     let workload = state.workload(&task.id.workload).filter(|workload| !workload.deleting)?;
     let template = &workload.spec.template;
@@ -170,8 +193,8 @@ pub(crate) fn after_reboot<'a>(state: &'a State, task: &Task) -> Option<&'a Chec
     newest(state, task, workload).checkpoint()
 }
 
-/// The capabilities that a node needs to restore a checkpoint: those of the node that took it, as far as they
-/// are known.
+/// The capabilities that a node needs to restore a checkpoint: those of the node that took it, as
+/// far as they are known.
 pub(crate) fn required_capabilities(state: &State, checkpoint: &Checkpoint) -> Capabilities {
     let taker = || state.node(&checkpoint.node).map(|node| &node.info.capabilities);
     let mut needs = checkpoint.needs.as_deref().or_else(taker).cloned().unwrap_or_default();

@@ -1,8 +1,9 @@
 //! The clock that a leader uses for planning and for command timestamps.
 //!
-//! Deadlines are based on the timestamps in the Raft log (the log's clock), which never go back. If a leader
-//! checked them against a wall clock that had been set back, none would expire until that clock caught up. So
-//! the leader counts on from the latest time it knows, using the monotonic clock.
+//! Deadlines are based on the timestamps in the Raft log (the log's clock), which never go back. If
+//! a leader checked them against a wall clock that had been set back, none would expire until that
+//! clock caught up. So the leader counts on from the latest time it knows, using the monotonic
+//! clock.
 
 /// A Unix time source that never goes back or stops, even if the wall clock does.
 #[derive(Debug, Default)]
@@ -12,9 +13,9 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Returns the current time in Unix milliseconds, given the machine's wall clock (`wall_ms`), its
-    /// monotonic clock (`monotonic_ms`) and the latest timestamp in the Raft log (`logged_ms`, see
-    /// [`crate::State::clock_ms`]).
+    /// Returns the current time in Unix milliseconds, given the machine's wall clock (`wall_ms`),
+    /// its monotonic clock (`monotonic_ms`) and the latest timestamp in the Raft log (`logged_ms`,
+    /// see [`crate::State::clock_ms`]).
     pub fn now_ms(&mut self, wall_ms: u64, monotonic_ms: u64, logged_ms: u64) -> u64 {
         self.offset_ms = self.offset_ms.max(wall_ms.max(logged_ms).saturating_sub(monotonic_ms));
         monotonic_ms + self.offset_ms

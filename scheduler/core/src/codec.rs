@@ -1,25 +1,28 @@
-//! Encodes Raft commands, their results and the replicated state as one version byte followed by JSON. The
-//! state's JSON is compressed, because every scheduler keeps its last snapshot in memory. No other module
-//! depends on the format.
+//! Encodes Raft commands, their results and the replicated state as one version byte followed by
+//! JSON. The state's JSON is compressed, because every scheduler keeps its last snapshot in memory.
+//! No other module depends on the format.
+
+use std::io::{self, BufWriter};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::command::Command;
 use crate::hash::digest_of;
 use crate::outcome::OpResult;
 use crate::state::{State, StateTables};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use std::io::{self, BufWriter};
 
-/// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of encoded data
-/// changes. Adding an optional field that is omitted at its default value doesn't count as a change.
+/// The encoding version of Raft log entries and snapshots. Increment it whenever the shape of
+/// encoded data changes. Adding an optional field that is omitted at its default value doesn't
+/// count as a change.
 pub const VERSION: u8 = 8;
 
 /// zstd's fastest regular level. The state's JSON is so repetitive that this is enough.
 const COMPRESSION_LEVEL: i32 = 1;
 const STATE: &str = "the replicated state";
 
-/// An error decoding a Raft command, its result or a Raft snapshot. In each variant, `what` names the
-/// expected value.
+/// An error decoding a Raft command, its result or a Raft snapshot. In each variant, `what` names
+/// the expected value.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
     #[error("failed to decode {what}: input is empty")]
@@ -45,8 +48,8 @@ pub struct EncodeError {
     cause: serde_json::Error,
 }
 
-/// Encodes a command as a Raft log entry, and verifies that it decodes again. An undecodable entry would stop
-/// every scheduler on every start.
+/// Encodes a command as a Raft log entry, and verifies that it decodes again. An undecodable entry
+/// would stop every scheduler on every start.
 pub fn encode_command(command: &Command) -> Result<Vec<u8>, EncodeError> {
     let what = "a command";
     let bytes = encode(what, command)?;
@@ -82,7 +85,8 @@ pub fn encode_state(state: &State) -> Result<Vec<u8>, EncodeError> {
 }
 
 pub(crate) fn encode_tables(tables: &StateTables) -> Result<Vec<u8>, EncodeError> {
-    compress(tables).map_err(|cause| EncodeError { what: STATE, cause: serde_json::Error::io(cause) })
+    compress(tables)
+        .map_err(|cause| EncodeError { what: STATE, cause: serde_json::Error::io(cause) })
 }
 
 fn compress(tables: &StateTables) -> io::Result<Vec<u8>> {
@@ -98,12 +102,12 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, DecodeError> {
     parse(STATE, &json).map(State::from_tables)
 }
 
-/// This binary's release version. Hashes of the replicated state ([`fingerprint`]) are comparable only within
-/// one release, because another may encode the same state differently.
+/// This binary's release version. Hashes of the replicated state ([`fingerprint`]) are comparable
+/// only within one release, because another may encode the same state differently.
 pub const RELEASE: &str = env!("CARGO_PKG_VERSION");
 
-/// A hash of the parts of the replicated state that affect decisions, used to detect diverged schedulers.
-/// Human-readable messages are excluded.
+/// A hash of the parts of the replicated state that affect decisions, used to detect diverged
+/// schedulers. Human-readable messages are excluded.
 pub(crate) fn fingerprint(tables: StateTables) -> u64 {
     digest_of(&tables.without_messages())
 }

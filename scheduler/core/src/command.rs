@@ -1,15 +1,17 @@
-//! The commands that change the cluster state. Each command is one Raft log entry and contains everything
-//! needed to apply it, including the leader's time.
+//! The commands that change the cluster state. Each command is one Raft log entry and contains
+//! everything needed to apply it, including the leader's time.
 
-use crate::hash::digest_of;
-use crate::membership::MembershipChange;
-use crate::outcome::{BlockedTask, Change};
-use crate::state::{HeldNode, State};
-use crate::trust::TrustChange;
-use crate::version::ClusterVersion;
-use dray_model::assignment::{CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dray_model::assignment::{
+    CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport,
+};
 use dray_model::balancer::{BalancerMode, QuietHours};
-use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
+use dray_model::checkpoint::{
+    CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject,
+};
 use dray_model::event::EventLevel;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::image::ImageCharge;
@@ -22,15 +24,19 @@ use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::update::TaskFailure;
 use dray_model::{VolumeDir, VolumeId};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::time::Duration;
+
+use crate::hash::digest_of;
+use crate::membership::MembershipChange;
+use crate::outcome::{BlockedTask, Change};
+use crate::state::{HeldNode, State};
+use crate::trust::TrustChange;
+use crate::version::ClusterVersion;
 
 /// Who initiated a load balancing plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RebalanceTrigger {
-    /// The leader's periodic balancing round. The configured quiet hours apply, and nodes without recent
-    /// usage metrics are skipped.
+    /// The leader's periodic balancing round. The configured quiet hours apply, and nodes without
+    /// recent usage metrics are skipped.
     Automatic,
     /// A user requested the rebalancing, and allows at most this many migrations.
     User(u32),
@@ -47,12 +53,14 @@ pub struct Command {
     /// The requesting user. `None` for commands from the cluster itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
-    /// Set by a scheduler that has checked the command against a state which may have been outdated.
+    /// Set by a scheduler that has checked the command against a state which may have been
+    /// outdated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub precondition: Option<Precondition>,
 }
 
-/// The versions of a workload and of the requesting user. A command is refused if either has changed.
+/// The versions of a workload and of the requesting user. A command is refused if either has
+/// changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Precondition {
     pub(crate) workload: WorkloadName,
@@ -60,7 +68,8 @@ pub struct Precondition {
 }
 
 impl Precondition {
-    /// Returns a precondition that holds until the workload's spec, or the user's roles or tokens change.
+    /// Returns a precondition that holds until the workload's spec, or the user's roles or tokens
+    /// change.
     pub fn of(state: &State, user: Option<&str>, name: &WorkloadName) -> Precondition {
         let user = user.and_then(|user| state.user_named(user));
         let etag = state.workload(name).map(|workload| &workload.etag);
@@ -88,12 +97,12 @@ pub struct StatusUpdate {
     pub event: Option<(EventLevel, String, String)>,
 }
 
-/// The operation of a [`Command`]. The first group of variants comes from users, the second from agents and
-/// the leader's liveness tracking, and the third from the planner.
+/// The operation of a [`Command`]. The first group of variants comes from users, the second from
+/// agents and the leader's liveness tracking, and the third from the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
-    /// Applies `op` unless `object` exists with another etag (see [`crate::State::etag`]). Whether a missing
-    /// object is an error is up to `op`.
+    /// Applies `op` unless `object` exists with another etag (see [`crate::State::etag`]). Whether
+    /// a missing object is an error is up to `op`.
     IfMatch { object: Change, etag: String, op: Box<Op> },
     /// Applies all steps in order, or none if any of them is refused.
     Transaction { steps: Vec<Op> },
@@ -106,8 +115,8 @@ pub enum Op {
     /// Rolls a workload back by creating a new revision that equals an earlier one.
     UndoWorkload {
         name: WorkloadName,
-        /// The revision to roll back to. Defaults to the latest one that differs from the current one and
-        /// didn't fail.
+        /// The revision to roll back to. Defaults to the latest one that differs from the current
+        /// one and didn't fail.
         to: Option<u64>,
     },
     /// Pauses or resumes a workload's rolling update.
@@ -131,8 +140,8 @@ pub enum Op {
     },
     /// Deletes a volume and its data.
     DeleteVolume { id: VolumeId },
-    /// Attaches a volume to a task by renaming it. The task's current volume takes the attached volume's old
-    /// name.
+    /// Attaches a volume to a task by renaming it. The task's current volume takes the attached
+    /// volume's old name.
     AttachVolume {
         id: VolumeId,
         /// The volume's new name.
@@ -142,8 +151,8 @@ pub enum Op {
     ImportVolume {
         /// The node that holds the volumes.
         node: NodeName,
-        /// The imported volumes, all of one task. If a name is taken, all get the next free numeric suffix,
-        /// as in `data.1`.
+        /// The imported volumes, all of one task. If a name is taken, all get the next free numeric
+        /// suffix, as in `data.1`.
         volumes: Vec<ImportedVolume>,
     },
     /// Makes a node remove the uploaded volumes of an import that was refused.
@@ -157,8 +166,8 @@ pub enum Op {
         /// The destination node. Passing the volumes' current node cancels a pending move.
         node: NodeName,
     },
-    /// Records an event without changing anything else, such as an audit event for a user's access or a
-    /// balancer suggestion.
+    /// Records an event without changing anything else, such as an audit event for a user's access
+    /// or a balancer suggestion.
     RecordEvent { object: String, reason: String, message: String },
     /// Changes a node's labels, overriding those that its agent reports.
     LabelNode {
@@ -181,8 +190,8 @@ pub enum Op {
     },
     /// Starts, controls or advances a rolling maintenance.
     Maintain(MaintenanceChange),
-    /// Requests the migration of tasks. Multiple tasks form a migration group: they are frozen together, and
-    /// either all migrate or none does.
+    /// Requests the migration of tasks. Multiple tasks form a migration group: they are frozen
+    /// together, and either all migrate or none does.
     CreateMigration {
         /// The tasks to migrate. Must not be empty.
         tasks: BTreeSet<TaskId>,
@@ -192,23 +201,25 @@ pub enum Op {
         overrides: Box<MigrationOverrides>,
         /// Human-readable reason for the migration, such as `user` or `drain of node-1`.
         reason: String,
-        /// The target nodes that the proposing scheduler chose because the user named none, so that all replicas
-        /// apply the same choice whatever their version. Empty if some task fits nowhere; `None` before the
-        /// choice is made.
+        /// The target nodes that the proposing scheduler chose because the user named none, so that
+        /// all replicas apply the same choice whatever their version. Empty if some task fits
+        /// nowhere; `None` before the choice is made.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         chosen: Option<BTreeMap<TaskId, NodeName>>,
     },
     /// Raises the cluster version (the version of the rules that all schedulers follow) by one.
     RaiseClusterVersion { to: ClusterVersion },
-    /// A no-op that requires [`ClusterVersion::TEST_NEXT`]. Simulates an operation added by a later release.
+    /// A no-op that requires [`ClusterVersion::TEST_NEXT`]. Simulates an operation added by a later
+    /// release.
     TestNextVersion,
-    /// Chooses the witness nodes, which agents query before renewing their own leases while there is no Raft
-    /// leader.
+    /// Chooses the witness nodes, which agents query before renewing their own leases while there
+    /// is no Raft leader.
     ChooseWitnesses { members: BTreeSet<NodeName> },
-    /// Drops the sets of witness nodes (which agents query while there is no leader) that are older than a
-    /// set that all nodes have acknowledged.
+    /// Drops the sets of witness nodes (which agents query while there is no leader) that are older
+    /// than a set that all nodes have acknowledged.
     PruneWitnessSets {
-        /// Index of the Raft log entry that chose the set of witness nodes that all nodes have acknowledged.
+        /// Index of the Raft log entry that chose the set of witness nodes that all nodes have
+        /// acknowledged.
         since: u64,
     },
     /// Applies a batch of planned operations in order, skipping those that are refused.
@@ -219,20 +230,22 @@ pub enum Op {
         /// Delete the node even if it isn't lost yet, or still has tasks or volumes.
         force: bool,
     },
-    /// Removes a node from the replicated state once a user has deleted it and it has been declared lost.
+    /// Removes a node from the replicated state once a user has deleted it and it has been declared
+    /// lost.
     RemoveNode { node: NodeName },
     /// Requests the migrations of a balancing plan, skipping those that are no longer possible.
     Rebalance {
         trigger: RebalanceTrigger,
-        /// The migrations of the balancing plan, as chosen by the scheduler that proposed this command.
+        /// The migrations of the balancing plan, as chosen by the scheduler that proposed this
+        /// command.
         chosen: Vec<PlannedMigration>,
     },
     /// Changes the balancer's settings. Fields that are `None` are left unchanged.
     ConfigureBalancer {
         mode: Option<BalancerMode>,
         eagerness: Option<u32>,
-        /// The new quiet hours, in which the balancer avoids non-urgent migrations, as a list of zero or one
-        /// element. A nested `Option` wouldn't round-trip through JSON.
+        /// The new quiet hours, in which the balancer avoids non-urgent migrations, as a list of
+        /// zero or one element. A nested `Option` wouldn't round-trip through JSON.
         quiet_hours: Option<Vec<QuietHours>>,
     },
     /// Adds and removes taints of a node.
@@ -248,15 +261,15 @@ pub enum Op {
         /// Human-readable reason for scaling, including the CPU metrics.
         reason: String,
     },
-    /// Aborts a migration that hasn't committed yet, and the rest of its migration group. The tasks stay on
-    /// their source nodes.
+    /// Aborts a migration that hasn't committed yet, and the rest of its migration group. The tasks
+    /// stay on their source nodes.
     AbortMigration {
         id: MigrationId,
         /// Human-readable reason for aborting the migration.
         failure: String,
     },
-    /// Points a container image reference at a digest, replacing any previous one. Proposed once a user's
-    /// import is stored on a node.
+    /// Points a container image reference at a digest, replacing any previous one. Proposed once a
+    /// user's import is stored on a node.
     ImportImage(ImportedImage),
     /// Untags a container image. Nodes remove its content once nothing uses it.
     DeleteImage { reference: String },
@@ -294,15 +307,15 @@ pub enum Op {
     /// Records a checkpoint that a user has imported on a node.
     ImportCheckpoint(ImportedCheckpoint),
 
-    /// Starts a node agent's session with the leader, and marks its node as ready. The session number is the
-    /// Raft log entry's index, and is returned in the reply.
+    /// Starts a node agent's session with the leader, and marks its node as ready. The session
+    /// number is the Raft log entry's index, and is returned in the reply.
     RegisterNode {
         name: NodeName,
         /// The node's description, as reported by its agent.
         info: Box<NodeInfo>,
     },
-    /// Marks a node as lost because its heartbeats stopped. Has no effect if the node has started another
-    /// session since.
+    /// Marks a node as lost because its heartbeats stopped. Has no effect if the node has started
+    /// another session since.
     MarkNodeLost {
         node: NodeName,
         /// The number of the agent's session whose heartbeats stopped.
@@ -332,11 +345,11 @@ pub enum Op {
 
     /// Creates the task with the ordinal `slot` in a workload.
     CreateTask { workload: WorkloadName, slot: u32 },
-    /// Assigns a task that no node owns to a node, with a new fencing epoch and the workload's current
-    /// revision.
+    /// Assigns a task that no node owns to a node, with a new fencing epoch and the workload's
+    /// current revision.
     Place { task: TaskId, node: NodeName },
-    /// Starts replicating a task's volumes to a node. A complete replica on another node is retired: it is
-    /// kept, without updates, until the new one is complete.
+    /// Starts replicating a task's volumes to a node. A complete replica on another node is
+    /// retired: it is kept, without updates, until the new one is complete.
     StartReplication {
         /// Any one of the task's volumes; all of them are replicated together.
         id: VolumeId,
@@ -356,8 +369,8 @@ pub enum Op {
         /// Human-readable reason why the volume replicas are lagging or missing.
         reason: String,
     },
-    /// Promotes the in-sync replicas of a task's unused volumes to primary, which completes their move to
-    /// another node.
+    /// Promotes the in-sync replicas of a task's unused volumes to primary, which completes their
+    /// move to another node.
     PromoteReplica {
         /// Any one of the task's volumes; all of their replicas are promoted together.
         id: VolumeId,
@@ -370,12 +383,13 @@ pub enum Op {
         id: MigrationId,
         /// Maximum number of concurrent migrations for each node involved.
         limits: BTreeMap<NodeName, u32>,
-        /// Maximum number of concurrent migrations between the same two nodes. If `None`, only `limits`
-        /// applies, and the field is omitted as in older entries.
+        /// Maximum number of concurrent migrations between the same two nodes. If `None`, only
+        /// `limits` applies, and the field is omitted as in older entries.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         link_limit: Option<u32>,
     },
-    /// Freezes the tasks of a migration and its group although pre-copy didn't converge before the timeout.
+    /// Freezes the tasks of a migration and its group although pre-copy didn't converge before the
+    /// timeout.
     ForceMigration {
         /// The migration to force, or any member of a migration group.
         id: MigrationId,
@@ -394,22 +408,22 @@ pub enum Op {
         /// Human-readable reason why the checkpoint failed.
         failure: String,
     },
-    /// Lets nodes delete the checkpoint files that they no longer need to hold. From this Raft log entry on,
-    /// they no longer count as having a copy.
+    /// Lets nodes delete the checkpoint files that they no longer need to hold. From this Raft log
+    /// entry on, they no longer count as having a copy.
     ReleaseFiles,
     /// Requests that a task's node stop it.
     StopTask { task: TaskId },
     /// Removes a task that no node owns from the replicated state.
     RemoveTask { task: TaskId },
-    /// Puts the cluster on hold, which blocks all changes, because a node has seen a Raft log entry that the
-    /// schedulers' log lacks.
+    /// Puts the cluster on hold, which blocks all changes, because a node has seen a Raft log entry
+    /// that the schedulers' log lacks.
     HoldCluster {
         node: NodeName,
         /// The latest Raft log position that the node has seen.
         seen: dray_model::LogPosition,
     },
-    /// Records volumes that exist on a node but not in the replicated state, so that users can list, export,
-    /// attach and delete them.
+    /// Records volumes that exist on a node but not in the replicated state, so that users can
+    /// list, export, attach and delete them.
     RecordVolumes {
         node: NodeName,
         /// The volumes found on the node, by directory.
@@ -431,25 +445,27 @@ pub enum Op {
     /// Makes every scheduler snapshot its state at this entry, for [`Op::Compare`]. Proposed by
     /// [`crate::RaftReplica`] itself.
     TakeSnapshot,
-    /// Makes every scheduler compare the hash of its state snapshot with the leader's, and stop if they
-    /// differ. Proposed by [`crate::RaftReplica`] itself.
+    /// Makes every scheduler compare the hash of its state snapshot with the leader's, and stop if
+    /// they differ. Proposed by [`crate::RaftReplica`] itself.
     Compare {
-        /// The Dray release that computed the digest of the replicated state. Schedulers of other releases
-        /// skip the comparison.
+        /// The Dray release that computed the digest of the replicated state. Schedulers of other
+        /// releases skip the comparison.
         release: String,
         /// The Raft log index at which the compared state snapshot was taken.
         index: u64,
         /// The digest of the leader's state snapshot.
         digest: u64,
     },
-    /// Completes a rolling update: all tasks of the workload run its current revision and are ready.
+    /// Completes a rolling update: all tasks of the workload run its current revision and are
+    /// ready.
     CompleteUpdate { workload: WorkloadName, revision: u64 },
-    /// Fails a rolling update because a task of the new revision failed. The workload is rolled back, or the
-    /// update is paused.
+    /// Fails a rolling update because a task of the new revision failed. The workload is rolled
+    /// back, or the update is paused.
     FailUpdate {
         workload: WorkloadName,
         revision: u64,
-        /// The task failure that ended the update. The proposing scheduler adds the task's last log lines.
+        /// The task failure that ended the update. The proposing scheduler adds the task's last log
+        /// lines.
         failure: Box<TaskFailure>,
     },
     /// Starts a cron job's run that is due.
@@ -471,7 +487,8 @@ pub enum Op {
         workload: WorkloadName,
         /// The workload revision that identifies the job run.
         revision: u64,
-        /// The task failure, if the job run failed. The proposing scheduler adds the task's last log lines.
+        /// The task failure, if the job run failed. The proposing scheduler adds the task's last
+        /// log lines.
         failure: Option<Box<TaskFailure>>,
     },
     /// Removes a deleted workload that has no tasks left.
@@ -492,7 +509,8 @@ pub struct ImportedImage {
     pub charge: Option<ImageCharge>,
 }
 
-/// A change to the rolling maintenance. Those with an `attempt` are the leader's, and are refused in any other attempt.
+/// A change to the rolling maintenance. Those with an `attempt` are the leader's, and are refused
+/// in any other attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceChange {
     Start {
@@ -586,14 +604,15 @@ pub struct SecretWrite {
     pub values: SealedValues,
     /// What to do if the secret already exists.
     pub mode: PutMode,
-    /// Workloads that get no new revision for this secret change, because the user is about to apply
-    /// their manifests anyway.
+    /// Workloads that get no new revision for this secret change, because the user is about to
+    /// apply their manifests anyway.
     pub deferred: BTreeSet<WorkloadName>,
     /// The Compose project that owns the secret, if the secret is new.
     pub project: String,
 }
 
-/// A bearer token that the proposing scheduler has generated. See [`dray_model::object::user::Token`].
+/// A bearer token that the proposing scheduler has generated. See
+/// [`dray_model::object::user::Token`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewToken {
     pub user: String,
@@ -610,7 +629,8 @@ pub struct CheckpointRequest {
     pub task: TaskId,
     /// The checkpoint's name. Generated if `None`.
     pub name: Option<CheckpointName>,
-    /// Whether the task keeps running after the checkpoint. Otherwise it is stopped until it is restored.
+    /// Whether the task keeps running after the checkpoint. Otherwise it is stopped until it is
+    /// restored.
     pub leave_running: bool,
     /// The earlier checkpoint that an incremental checkpoint builds on.
     pub base: Option<CheckpointName>,
@@ -664,8 +684,8 @@ pub struct ImportedVolume {
 }
 
 impl Op {
-    /// The operation without the target nodes and migrations that the proposing scheduler chose, so that
-    /// retries of the same request compare equal.
+    /// The operation without the target nodes and migrations that the proposing scheduler chose, so
+    /// that retries of the same request compare equal.
     pub(crate) fn without_choices(&self) -> Op {
         let mut asked = self.clone();
         asked.clear_choices();
@@ -705,9 +725,13 @@ impl Op {
         match self {
             Op::CreateMigration { chosen, .. } => *chosen = None,
             Op::Rebalance { chosen, .. } => chosen.clear(),
-            Op::ChangeMembership(MembershipChange::Remove { unavailable, .. }) => unavailable.clear(),
+            Op::ChangeMembership(MembershipChange::Remove { unavailable, .. }) => {
+                unavailable.clear()
+            }
             Op::IfMatch { op, .. } => op.clear_choices(),
-            Op::Transaction { steps } | Op::Batch { steps } => steps.iter_mut().for_each(Op::clear_choices),
+            Op::Transaction { steps } | Op::Batch { steps } => {
+                steps.iter_mut().for_each(Op::clear_choices)
+            }
             _ => {}
         }
     }

@@ -1,13 +1,15 @@
 //! A Raft voter: the Raft node and the state machine that its log drives.
 //!
-//! Sans-I/O: the caller (the host) does all disk and network I/O. The inputs are [`RaftReplica::tick`],
-//! [`RaftReplica::step`], [`RaftReplica::propose`] and [`RaftReplica::read_index`]. After any number of them, the host
-//! calls [`RaftReplica::ready`] until it returns `None`, and performs each [`Effects`] in order: **persist, then
-//! send, then respond**. Only a leader's early messages may be sent before persisting. The replica's state
+//! Sans-I/O: the caller (the host) does all disk and network I/O. The inputs are
+//! [`RaftReplica::tick`], [`RaftReplica::step`], [`RaftReplica::propose`] and
+//! [`RaftReplica::read_index`]. After any number of them, the host calls [`RaftReplica::ready`]
+//! until it returns `None`, and performs each [`Effects`] in order: **persist, then send, then
+//! respond**. Only a leader's early messages may be sent before persisting. The replica's state
 //! already includes the effects, so it must not be read until the host has persisted them.
 //!
-//! Membership is stored in the log. An empty replica neither campaigns nor responds, so one that has lost its data
-//! never votes again. It founds a cluster with [`RaftReplica::bootstrap`], or joins one with [`RaftReplica::initialize`].
+//! Membership is stored in the log. An empty replica neither campaigns nor responds, so one that
+//! has lost its data never votes again. It founds a cluster with [`RaftReplica::bootstrap`], or
+//! joins one with [`RaftReplica::initialize`].
 
 mod appends;
 mod continuity;
@@ -20,15 +22,25 @@ mod recovery;
 mod setup;
 mod timeouts;
 
-pub use draft::{EncodedSnapshot, SnapshotDraft};
-pub use effects::{
-    AppliedEntry, AppliedProposal, Effects, Envelope, LeadershipLost, LogEntry, Persist, ProposalResponse,
-    ReadResponse, Recovered, Ticket,
-};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
+use continuity::{Header, OwnLog, Verdict};
+pub use draft::{EncodedSnapshot, SnapshotDraft};
+use dray_model::{ClusterId, LogMismatch, LogPosition};
+pub use effects::{
+    AppliedEntry, AppliedProposal, Effects, Envelope, LeadershipLost, LogEntry, Persist,
+    ProposalResponse, ReadResponse, Recovered, Ticket,
+};
 pub use errors::{FatalError, StartError, StepError, SubmitError, UnsupportedClusterVersion};
+use log::MemoryLog;
+use prost_raft::Message as _;
+use raft::prelude::{ConfChange, Entry, EntryType, Message, MessageType, Snapshot};
+use raft::{RawNode, SnapshotStatus, StateRole};
 pub use recovery::Backup;
 pub use setup::RaftConfig;
+use setup::{check_config, decode, empty_snapshot, first_snapshot, raft_config};
+use timeouts::{enforce_timeout, mix};
 
 use crate::apply::{apply, apply_noop};
 use crate::codec;
@@ -36,18 +48,9 @@ use crate::command::{Command, Op};
 use crate::outcome::OpResult;
 use crate::state::State;
 use crate::version::ClusterVersion;
-use continuity::{Header, OwnLog, Verdict};
-use dray_model::{ClusterId, LogMismatch, LogPosition};
-use log::MemoryLog;
-use prost_raft::Message as _;
-use raft::prelude::{ConfChange, Entry, EntryType, Message, MessageType, Snapshot};
-use raft::{RawNode, SnapshotStatus, StateRole};
-use setup::{check_config, decode, empty_snapshot, first_snapshot, raft_config};
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use timeouts::{enforce_timeout, mix};
 
-/// The size from which the log is compacted at once, unless the state is larger. The log is also kept in memory.
+/// The size from which the log is compacted at once, unless the state is larger. The log is also
+/// kept in memory.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 
 /// One member of the schedulers' Raft group, with its copy of the replicated state.
@@ -64,28 +67,28 @@ pub struct RaftReplica {
     reads: Vec<Ticket>,
     /// Log index and state hash of this scheduler's latest Raft snapshot.
     digest: Option<(u64, u64)>,
-    /// Whether the leader has yet to propose that all schedulers compare the state hash of the latest Raft
-    /// snapshot.
+    /// Whether the leader has yet to propose that all schedulers compare the state hash of the
+    /// latest Raft snapshot.
     compare: bool,
-    /// Log index and state hash of the leader's Raft snapshot, to check for divergence once this scheduler's
-    /// own snapshot is serialized.
+    /// Log index and state hash of the leader's Raft snapshot, to check for divergence once this
+    /// scheduler's own snapshot is serialized.
     expected: Option<(u64, u64)>,
     /// Whether a Raft snapshot is being serialized in the background.
     drafting: bool,
     /// What the next [`RaftReplica::ready`] returns besides Raft's own work: a snapshot to write.
     pending: Effects,
-    /// Raft ticks since the oldest log entry that was applied after the schedulers last compared their state
-    /// hashes, or `None` if there is no such entry.
+    /// Raft ticks since the oldest log entry that was applied after the schedulers last compared
+    /// their state hashes, or `None` if there is no such entry.
     uncompared_ticks: Option<usize>,
     /// The size of the entries that were applied since a Raft snapshot was last due.
     uncompacted_bytes: u64,
-    /// Raft log positions that other voters reported but this voter's log doesn't contain, which means that
-    /// the logs have forked. By voter id.
+    /// Raft log positions that other voters reported but this voter's log doesn't contain, which
+    /// means that the logs have forked. By voter id.
     disputed: BTreeMap<u64, LogPosition>,
     /// The membership changes that the state machine has applied, and Raft hasn't yet.
     conf_changes: Vec<ConfChange>,
-    /// A fatal error detected while checking an incoming Raft message. The next [`RaftReplica::ready`] returns
-    /// it.
+    /// A fatal error detected while checking an incoming Raft message. The next
+    /// [`RaftReplica::ready`] returns it.
     fatal: Option<FatalError>,
     logger: slog::Logger,
 }
@@ -104,8 +107,10 @@ impl RaftReplica {
         let state = codec::decode_state(&snapshot.data)?;
         check_version(&config, state.cluster_version())?;
         check_config(&config, &state)?;
-        let entries: Result<Vec<Entry>, _> = stored.entries.iter().map(|e| decode("entry", e)).collect();
-        let hard_state = stored.hard_state.as_deref().map(|bytes| decode("hard state", bytes)).transpose()?;
+        let entries: Result<Vec<Entry>, _> =
+            stored.entries.iter().map(|e| decode("entry", e)).collect();
+        let hard_state =
+            stored.hard_state.as_deref().map(|bytes| decode("hard state", bytes)).transpose()?;
         let mut log = MemoryLog::new(snapshot);
         log.recover(entries?, hard_state);
         let raft = raft_config(&config, log.snapshot_index());
@@ -137,7 +142,8 @@ impl RaftReplica {
         })
     }
 
-    /// Founds a cluster whose only voter is this replica, at `address`. The next [`Effects`] persist it.
+    /// Founds a cluster whose only voter is this replica, at `address`. The next [`Effects`]
+    /// persist it.
     ///
     /// # Errors
     /// The replica isn't empty. Nothing is changed.
@@ -146,8 +152,8 @@ impl RaftReplica {
         Ok(self.raw.campaign()?)
     }
 
-    /// Starts an empty replica from a snapshot of a cluster that has added this process; see [`RaftReplica::draft`]. The
-    /// next [`Effects`] persist it.
+    /// Starts an empty replica from a snapshot of a cluster that has added this process; see
+    /// [`RaftReplica::draft`]. The next [`Effects`] persist it.
     ///
     /// # Errors
     /// The replica isn't empty, or the snapshot doesn't list this process. Nothing is changed.
@@ -164,7 +170,12 @@ impl RaftReplica {
     fn restart_from(&mut self, snapshot: Vec<u8>) -> Result<(), StartError> {
         let stored = Recovered { snapshot: Some(snapshot.clone()), ..Recovered::default() };
         let replica = RaftReplica::new(self.config.clone(), stored, &self.logger)?;
-        if replica.state.members().current().get(&self.id()).is_none_or(|own| own.nonce != self.config.nonce)
+        if replica
+            .state
+            .members()
+            .current()
+            .get(&self.id())
+            .is_none_or(|own| own.nonce != self.config.nonce)
         {
             return Err(StartError::NotAdded);
         }
@@ -190,7 +201,8 @@ impl RaftReplica {
         &self.config
     }
 
-    /// The term and index of the last log entry. Raft considers the log with the larger pair more up to date.
+    /// The term and index of the last log entry. Raft considers the log with the larger pair more
+    /// up to date.
     pub fn last_entry(&self) -> (u64, u64) {
         (self.raw.raft.raft_log.last_term(), self.raw.raft.raft_log.last_index())
     }
@@ -219,8 +231,8 @@ impl RaftReplica {
         Some(self.raw.raft.leader_id).filter(|id| *id != raft::INVALID_ID)
     }
 
-    /// Whether this voter is the Raft leader and has applied all log entries committed in earlier terms. Only
-    /// then may it make scheduling decisions and serve requests.
+    /// Whether this voter is the Raft leader and has applied all log entries committed in earlier
+    /// terms. Only then may it make scheduling decisions and serve requests.
     pub fn is_active_leader(&self) -> bool {
         let applied = self.raw.store().term_of(self.state.applied());
         self.raw.raft.state == StateRole::Leader && applied == Some(self.raw.raft.term)
@@ -259,7 +271,8 @@ impl RaftReplica {
         if self.state.members().removed().contains(&message.from) {
             return Err(StepError::Removed { from: message.from });
         }
-        // Reject proposals and reads forwarded by a follower, because they would never get a response.
+        // Reject proposals and reads forwarded by a follower, because they would never get a
+        // response.
         if matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex) {
             return Err(StepError::Raft(raft::Error::ProposalDropped));
         }
@@ -271,11 +284,14 @@ impl RaftReplica {
         Ok(stepped?)
     }
 
-    /// Checks the sender's log position in a Raft message against the local log, to detect forked or lost
-    /// history. Returns whether to pass the message to Raft.
+    /// Checks the sender's log position in a Raft message against the local log, to detect forked
+    /// or lost history. Returns whether to pass the message to Raft.
     fn is_continuous(&mut self, header: &Header, message: &Message) -> bool {
-        let own =
-            OwnLog { identity: self.state.identity(), term: self.term(), last_index: self.last_entry().1 };
+        let own = OwnLog {
+            identity: self.state.identity(),
+            term: self.term(),
+            last_index: self.last_entry().1,
+        };
         match continuity::check_message(own, header, message) {
             Verdict::Step => return self.fatal.is_none(),
             Verdict::Ignore => {}
@@ -285,8 +301,8 @@ impl RaftReplica {
         false
     }
 
-    /// Proposes a command for the Raft log. Returns a ticket, which identifies the command's result in a
-    /// later [`Effects`].
+    /// Proposes a command for the Raft log. Returns a ticket, which identifies the command's result
+    /// in a later [`Effects`].
     ///
     /// # Errors
     /// The proposal was rejected. Nothing is changed.
@@ -306,8 +322,8 @@ impl RaftReplica {
         Ok(ticket)
     }
 
-    /// Proposes a command to Raft, tagging the log entry with an id that is unique to this leader and term
-    /// (see [`LogPosition::leadership`]).
+    /// Proposes a command to Raft, tagging the log entry with an id that is unique to this leader
+    /// and term (see [`LogPosition::leadership`]).
     fn append(&mut self, command: &Command) -> Result<(), SubmitError> {
         if self.raw.raft.lead_transferee.is_some() {
             return Err(SubmitError::NotReady);
@@ -316,15 +332,18 @@ impl RaftReplica {
         let bytes = codec::encode_command(command)?;
         let proposed = if let Op::ChangeMembership(change) = &command.op {
             self.prepare_change(change)?;
-            self.raw.propose_conf_change(leadership, ConfChange { context: bytes, ..ConfChange::default() })
+            self.raw.propose_conf_change(
+                leadership,
+                ConfChange { context: bytes, ..ConfChange::default() },
+            )
         } else {
             self.raw.propose(leadership, bytes)
         };
         proposed.map_err(|_| SubmitError::Busy)
     }
 
-    /// Starts a linearizable read (Raft ReadIndex). The state may be read once later [`Effects`] confirm that
-    /// this voter is still the leader.
+    /// Starts a linearizable read (Raft ReadIndex). The state may be read once later [`Effects`]
+    /// confirm that this voter is still the leader.
     pub fn read_index(&mut self) -> Result<Ticket, SubmitError> {
         self.check_leader()?;
         let ticket = self.ticket();
@@ -343,15 +362,15 @@ impl RaftReplica {
         self.raw.report_unreachable(id);
     }
 
-    /// Tells Raft whether a Raft snapshot was delivered to voter `to`. Until this is called, Raft sends that
-    /// voter no more log entries.
+    /// Tells Raft whether a Raft snapshot was delivered to voter `to`. Until this is called, Raft
+    /// sends that voter no more log entries.
     pub fn snapshot_sent(&mut self, to: u64, arrived: bool) {
         let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.raw.report_snapshot(to, status);
     }
 
-    /// Returns the Raft work that the caller must perform now (disk writes, messages and responses), or
-    /// `None` if there is none.
+    /// Returns the Raft work that the caller must perform now (disk writes, messages and
+    /// responses), or `None` if there is none.
     ///
     /// # Errors
     /// Any error is fatal: the process must stop.
@@ -384,8 +403,9 @@ impl RaftReplica {
         Ok(if idle { None } else { Some(effects) })
     }
 
-    /// Processes one raft-rs `Ready`. Log entries are reported to Raft as persisted before they are on disk.
-    /// That is safe because the caller writes them before it makes any other result of this call visible.
+    /// Processes one raft-rs `Ready`. Log entries are reported to Raft as persisted before they are
+    /// on disk. That is safe because the caller writes them before it makes any other result of
+    /// this call visible.
     fn process_ready(&mut self, effects: &mut Effects) -> Result<(), FatalError> {
         let mut ready = self.raw.ready();
         effects.early = self.envelopes(ready.take_messages());
@@ -418,7 +438,8 @@ impl RaftReplica {
         for entry in light.take_committed_entries().iter() {
             self.apply_entry(entry, effects)?;
         }
-        // A removed scheduler may be gone after a restart, so the commit of its removal must not need its vote.
+        // A removed scheduler may be gone after a restart, so the commit of its removal must not
+        // need its vote.
         if self.reconfigure()? {
             effects.persist.hard_state = Some(self.raw.store().hard_state().encode_to_vec());
         }
@@ -449,7 +470,12 @@ impl RaftReplica {
             }
             let changes = outcome.changes;
             let affected = outcome.affected;
-            effects.applied.push(AppliedEntry { index, clock_ms: self.state.clock_ms(), changes, affected });
+            effects.applied.push(AppliedEntry {
+                index,
+                clock_ms: self.state.clock_ms(),
+                changes,
+                affected,
+            });
             self.respond(entry, outcome.result, effects);
         }
 
@@ -462,7 +488,8 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// Once the log is too large, brings the next comparison forward, which takes a snapshot on all schedulers.
+    /// Once the log is too large, brings the next comparison forward, which takes a snapshot on all
+    /// schedulers.
     fn count_log_bytes(&mut self, entry: &Entry) {
         self.uncompacted_bytes += entry.data.len() as u64;
         if self.uncompacted_bytes > LOG_BYTES_MAX.max(self.state.cluster_footprint().bytes) {
@@ -471,7 +498,8 @@ impl RaftReplica {
         }
     }
 
-    /// Responds to the proposal that this scheduler made at this Raft log entry's index, if there is one.
+    /// Responds to the proposal that this scheduler made at this Raft log entry's index, if there
+    /// is one.
     fn respond(&mut self, entry: &Entry, result: OpResult, effects: &mut Effects) {
         if let Some((term, ticket)) = self.proposals.remove(&entry.index) {
             let done = AppliedProposal { index: entry.index, result };
@@ -496,16 +524,16 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// The number of log entries between Raft snapshots. It is the same on all schedulers so that they can
-    /// compare snapshots, and grows with the task count so that serializing snapshots doesn't dominate their
-    /// work.
+    /// The number of log entries between Raft snapshots. It is the same on all schedulers so that
+    /// they can compare snapshots, and grows with the task count so that serializing snapshots
+    /// doesn't dominate their work.
     fn snapshot_every(&self) -> u64 {
         let every = self.config.snapshot_every;
         every * (self.state.tasks().len() as u64 / every).max(1).next_power_of_two()
     }
 
-    /// Installs a Raft snapshot serialized from a [`SnapshotDraft`], and compacts the Raft log. Call
-    /// [`RaftReplica::ready`] next.
+    /// Installs a Raft snapshot serialized from a [`SnapshotDraft`], and compacts the Raft log.
+    /// Call [`RaftReplica::ready`] next.
     ///
     /// # Errors
     /// The snapshot differs from the leader's: the process must stop.
@@ -524,8 +552,9 @@ impl RaftReplica {
         self.check_expected()
     }
 
-    /// On the leader, proposes that all schedulers compare the state hash of the latest Raft snapshot, to
-    /// detect divergence. A lost proposal isn't retried, because the next snapshot is compared anyway.
+    /// On the leader, proposes that all schedulers compare the state hash of the latest Raft
+    /// snapshot, to detect divergence. A lost proposal isn't retried, because the next snapshot is
+    /// compared anyway.
     fn propose_comparison(&mut self) {
         if std::mem::take(&mut self.compare)
             && self.is_active_leader()
@@ -549,18 +578,21 @@ impl RaftReplica {
         self.check_expected()
     }
 
-    /// Checks that the latest local Raft snapshot has the same state hash as the leader's, once both hashes
-    /// are known.
+    /// Checks that the latest local Raft snapshot has the same state hash as the leader's, once
+    /// both hashes are known.
     fn check_expected(&self) -> Result<(), FatalError> {
         match (self.expected, self.digest) {
-            (Some((index, leaders)), Some((own_index, own))) if index == own_index && leaders != own => {
+            (Some((index, leaders)), Some((own_index, own)))
+                if index == own_index && leaders != own =>
+            {
                 Err(FatalError::Diverged { index, own, leaders })
             }
             (Some(_) | None, _) => Ok(()),
         }
     }
 
-    /// Fails all pending proposals and reads after leadership is lost, because their outcome is unknown here.
+    /// Fails all pending proposals and reads after leadership is lost, because their outcome is
+    /// unknown here.
     fn fail_if_deposed(&mut self, effects: &mut Effects) {
         if self.raw.raft.state == StateRole::Leader {
             return;
@@ -612,9 +644,16 @@ impl RaftReplica {
 }
 
 /// Checks that this scheduler supports the given cluster version.
-fn check_version(config: &RaftConfig, version: ClusterVersion) -> Result<(), UnsupportedClusterVersion> {
+fn check_version(
+    config: &RaftConfig,
+    version: ClusterVersion,
+) -> Result<(), UnsupportedClusterVersion> {
     let supported = config.max_version;
-    if version > supported { Err(UnsupportedClusterVersion { current: version, supported }) } else { Ok(()) }
+    if version > supported {
+        Err(UnsupportedClusterVersion { current: version, supported })
+    } else {
+        Ok(())
+    }
 }
 
 fn leadership_of(entry: &Entry) -> u64 {

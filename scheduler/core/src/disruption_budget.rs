@@ -1,11 +1,13 @@
 //! Disruption budgets: how many tasks may be interrupted voluntarily by drains, rolling updates and
 //! rebalancing.
 
-use crate::refusal::Refusal;
-use crate::state::State;
+use std::collections::BTreeMap;
+
 use dray_model::ids::WorkloadName;
 use dray_model::{DesiredState, Task, Workload};
-use std::collections::BTreeMap;
+
+use crate::refusal::Refusal;
+use crate::state::State;
 
 /// Each workload's remaining disruption budget, after the steps planned so far.
 #[derive(Clone)]
@@ -19,8 +21,8 @@ impl<'a> DisruptionBudgets<'a> {
         DisruptionBudgets { state, left: BTreeMap::new() }
     }
 
-    /// Consumes one unit of the workload's disruption budget to disrupt a task. Returns `false` if the budget
-    /// is exhausted.
+    /// Consumes one unit of the workload's disruption budget to disrupt a task. Returns `false` if
+    /// the budget is exhausted.
     pub(crate) fn take(&mut self, task: &'a Task) -> bool {
         self.left_for(task).is_none_or(|left| std::mem::replace(left, left.saturating_sub(1)) > 0)
     }
@@ -33,19 +35,25 @@ impl<'a> DisruptionBudgets<'a> {
     /// Returns the remaining disruption budget of a task's workload. `None` if the task is already
     /// unavailable and so needs no budget.
     fn left_for(&mut self, task: &'a Task) -> Option<&mut u32> {
-        let workload = self.state.workload(&task.id.workload).filter(|_| is_available(self.state, task))?;
-        Some(self.left.entry(&workload.name).or_insert_with(|| remaining_budget(self.state, workload)))
+        let workload =
+            self.state.workload(&task.id.workload).filter(|_| is_available(self.state, task))?;
+        Some(
+            self.left
+                .entry(&workload.name)
+                .or_insert_with(|| remaining_budget(self.state, workload)),
+        )
     }
 }
 
 /// Returns how many more tasks of a workload may become unavailable.
 fn remaining_budget(state: &State, workload: &Workload) -> u32 {
     let Some(max_unavailable) = workload.spec.max_unavailable else { return u32::MAX };
-    available_count(state, workload).saturating_sub(desired_count(workload).saturating_sub(max_unavailable))
+    available_count(state, workload)
+        .saturating_sub(desired_count(workload).saturating_sub(max_unavailable))
 }
 
-/// Checks that the disruption budget lets a drain or the balancer migrate a task, now or after in-progress
-/// migrations finish.
+/// Checks that the disruption budget lets a drain or the balancer migrate a task, now or after
+/// in-progress migrations finish.
 ///
 /// # Errors
 /// Too many of the workload's tasks are unavailable for reasons other than migration.
@@ -53,10 +61,10 @@ pub(crate) fn check_disruption_budget(state: &State, task: &Task) -> Result<(), 
     let Some(workload) = state.workload(&task.id.workload) else { return Ok(()) };
     let Some(max_unavailable) = workload.spec.max_unavailable else { return Ok(()) };
     let is_migrating = |task: &&Task| task.migration.is_some() && task.observed.is_ready();
-    let migrating =
-        u32::try_from(state.desired_tasks_of(workload).filter(is_migrating).count()).unwrap_or(u32::MAX);
-    let missing =
-        desired_count(workload).saturating_sub(available_count(state, workload).saturating_add(migrating));
+    let migrating = u32::try_from(state.desired_tasks_of(workload).filter(is_migrating).count())
+        .unwrap_or(u32::MAX);
+    let missing = desired_count(workload)
+        .saturating_sub(available_count(state, workload).saturating_add(migrating));
     if missing < max_unavailable || !is_available(state, task) {
         return Ok(());
     }

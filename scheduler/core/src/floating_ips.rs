@@ -1,17 +1,20 @@
 //! Chooses floating IPs for tasks, and checks pools and requests.
 //!
-//! A task gets its address when it is placed, and keeps it until it is placed with another or is removed. Both need a
-//! task that no node may run anymore, so **an address is never given away while a node may still answer for it**.
+//! A task gets its address when it is placed, and keeps it until it is placed with another or is
+//! removed. Both need a task that no node may run anymore, so **an address is never given away
+//! while a node may still answer for it**.
 
-use crate::refusal::Refusal;
-use crate::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
 use dray_model::Ipv4Net;
 use dray_model::floating_ip::{FloatingIp, FloatingIpRequest};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::object::ip_pool::IpPoolSpec;
 use dray_model::spec::WorkloadSpec;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+
+use crate::refusal::Refusal;
+use crate::state::State;
 
 const FIELD: &str = "spec.floatingIP";
 
@@ -20,8 +23,8 @@ pub fn holders(state: &State) -> BTreeMap<Ipv4Addr, &TaskId> {
     state.tasks().values().filter_map(|task| Some((task.floating_ip?.address, &task.id))).collect()
 }
 
-/// Chooses the floating IP with which a task starts, preferring the one that it has or had. Those that
-/// other tasks have given up come last.
+/// Chooses the floating IP with which a task starts, preferring the one that it has or had. Those
+/// that other tasks have given up come last.
 ///
 /// # Errors
 /// Why the task can't have one now.
@@ -45,23 +48,34 @@ pub(crate) fn choose(
     let mut free = candidates.iter().filter(|ip| !holders.contains_key(&ip.address)).peekable();
     let network = free.peek().map(|ip| ip.network);
 
-    free.filter(|ip| Some(ip.network) == network).min_by_key(rank).map(|ip| Some(*ip)).ok_or_else(|| {
-        match request {
-            FloatingIpRequest::Address(address) => format!("{address} is still in use by another task"),
-            FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => "all addresses are in use".into(),
-        }
-    })
+    free.filter(|ip| Some(ip.network) == network).min_by_key(rank).map(|ip| Some(*ip)).ok_or_else(
+        || match request {
+            FloatingIpRequest::Address(address) => {
+                format!("{address} is still in use by another task")
+            }
+            FloatingIpRequest::Auto | FloatingIpRequest::Pool(_) => {
+                "all addresses are in use".into()
+            }
+        },
+    )
 }
 
 /// Refuses a workload whose tasks couldn't all get a floating IP.
-pub(crate) fn check_request(state: &State, name: &WorkloadName, spec: &WorkloadSpec) -> Result<(), Refusal> {
+pub(crate) fn check_request(
+    state: &State,
+    name: &WorkloadName,
+    spec: &WorkloadSpec,
+) -> Result<(), Refusal> {
     let Some(request) = &spec.floating_ip else { return Ok(()) };
-    let candidates = candidates(state, name, request).map_err(|problem| Refusal::invalid(FIELD, problem))?;
+    let candidates =
+        candidates(state, name, request).map_err(|problem| Refusal::invalid(FIELD, problem))?;
     let holders = holders(state);
     let other = |ip: &FloatingIp| holders.get(&ip.address).filter(|task| task.workload != *name);
     let free = candidates.iter().filter(|ip| other(ip).is_none()).count();
     let problem = match (request, candidates.first().and_then(other)) {
-        (FloatingIpRequest::Address(address), Some(task)) => format!("{address} is in use by task {task}"),
+        (FloatingIpRequest::Address(address), Some(task)) => {
+            format!("{address} is in use by task {task}")
+        }
         _ if free < spec.replicas as usize => {
             format!(
                 "too few free addresses (needs {}, {free} free); see `clusterctl get ippools`",
@@ -77,12 +91,13 @@ pub(crate) fn check_request(state: &State, name: &WorkloadName, spec: &WorkloadS
 pub(crate) fn warning(spec: &WorkloadSpec) -> Option<String> {
     let is_closed = spec.floating_ip.is_some()
         && spec.template.containers.iter().all(|container| container.ports.is_empty());
-    is_closed
-        .then(|| "floatingIP: no container declares `ports`, so the address accepts no connections".into())
+    is_closed.then(|| {
+        "floatingIP: no container declares `ports`, so the address accepts no connections".into()
+    })
 }
 
-/// Returns the addresses that satisfy a request and that no other workload asks for by name. Those of pools with a
-/// schedulable node come first.
+/// Returns the addresses that satisfy a request and that no other workload asks for by name. Those
+/// of pools with a schedulable node come first.
 pub(crate) fn candidates(
     state: &State,
     name: &WorkloadName,
@@ -97,13 +112,16 @@ pub(crate) fn candidates(
     if pools.is_empty() {
         return Err(match request {
             FloatingIpRequest::Auto => "the cluster has no IpPool; see docs/floating-ips.md".into(),
-            FloatingIpRequest::Pool(pool) => format!("IpPool {pool} not found; see `clusterctl get ippools`"),
+            FloatingIpRequest::Pool(pool) => {
+                format!("IpPool {pool} not found; see `clusterctl get ippools`")
+            }
             FloatingIpRequest::Address(address) => {
                 format!("{address} is in no IpPool; see `clusterctl get ippools`")
             }
         });
     }
-    let mut allowed: Vec<_> = pools.into_iter().filter(|pool| pool.allows(name.namespace())).collect();
+    let mut allowed: Vec<_> =
+        pools.into_iter().filter(|pool| pool.allows(name.namespace())).collect();
     if allowed.is_empty() {
         return Err(format!("the IpPool's `namespaces` don't include {}", name.namespace()));
     }
@@ -111,7 +129,8 @@ pub(crate) fn candidates(
         node.is_schedulable() && node.info.capabilities.is_on(pool.network)
     };
     allowed.sort_by_cached_key(|pool| !state.nodes().values().any(|node| is_open(node, pool)));
-    let reserved: BTreeMap<_, _> = state.claimed_addresses().filter(|(_, other)| *other != name).collect();
+    let reserved: BTreeMap<_, _> =
+        state.claimed_addresses().filter(|(_, other)| *other != name).collect();
     let all = allowed
         .iter()
         .flat_map(|pool| pool.hosts().map(|address| FloatingIp { address, network: pool.network }));
@@ -127,23 +146,30 @@ pub(crate) fn candidates(
 /// Refuses a pool that overlaps other addresses of the cluster, or whose network no node is on.
 pub(crate) fn check_pool(state: &State, name: &str, pool: &IpPoolSpec) -> Result<(), Refusal> {
     let ranges = [("tasks'", state.cidr()), ("service IPs'", state.cidr().services())];
-    let ranges = ranges.into_iter().filter(|(_, range)| pool.overlaps(Ipv4Net::from(*range).into()));
+    let ranges =
+        ranges.into_iter().filter(|(_, range)| pool.overlaps(Ipv4Net::from(*range).into()));
     let others = state.ip_pools().filter(|(other, _)| *other != name);
-    let others = others.filter(|(_, other)| other.addresses.iter().any(|range| pool.overlaps(*range)));
+    let others =
+        others.filter(|(_, other)| other.addresses.iter().any(|range| pool.overlaps(*range)));
     let nodes = state.nodes().values();
-    let nodes = nodes.flat_map(|node| node.info.addresses().map(|address| (address, node.name.to_string())));
-    let schedulers = state.members().current().iter().filter_map(|(id, member)| match member.address.ip() {
-        IpAddr::V4(address) => Some((address, format!("scheduler {id}"))),
-        IpAddr::V6(_) => None,
-    });
+    let nodes = nodes
+        .flat_map(|node| node.info.addresses().map(|address| (address, node.name.to_string())));
+    let schedulers =
+        state.members().current().iter().filter_map(|(id, member)| match member.address.ip() {
+            IpAddr::V4(address) => Some((address, format!("scheduler {id}"))),
+            IpAddr::V6(_) => None,
+        });
     let machines = nodes.chain(schedulers).filter(|(address, _)| pool.contains(*address));
     let mut problems = (ranges.map(|(whose, range)| format!("overlaps the {whose} range {range}")))
         .chain(others.map(|(other, _)| format!("overlaps IpPool {other}")))
-        .chain(machines.map(|(address, owner)| format!("contains {address}, the address of {owner}")));
+        .chain(
+            machines.map(|(address, owner)| format!("contains {address}, the address of {owner}")),
+        );
     if let Some(problem) = problems.next() {
         return Err(Refusal::invalid("spec.addresses", problem));
     }
-    let is_on_network = state.nodes().values().any(|node| node.info.capabilities.is_on(pool.network));
+    let is_on_network =
+        state.nodes().values().any(|node| node.info.capabilities.is_on(pool.network));
     if is_on_network || state.nodes().is_empty() {
         return Ok(());
     }
@@ -173,7 +199,8 @@ pub(crate) fn check_keeps_addresses(
         .find(|(address, user)| old.contains(*address) && !is_kept(*address, user))
     {
         Some((address, user)) => {
-            let problem = format!("{address} is in use by workload {user}; change its `floatingIP` first");
+            let problem =
+                format!("{address} is in use by workload {user}; change its `floatingIP` first");
             Err(Refusal::invalid("spec.addresses", problem))
         }
         None => Ok(()),
@@ -182,11 +209,12 @@ pub(crate) fn check_keeps_addresses(
 
 #[cfg(test)]
 mod tests {
+    use dray_model::object::ip_pool::AddressRange;
+    use dray_model::object::{ObjectDefinition, ObjectSpec};
+
     use super::*;
     use crate::Op;
     use crate::testing::{node_info, run, workload_spec};
-    use dray_model::object::ip_pool::AddressRange;
-    use dray_model::object::{ObjectDefinition, ObjectSpec};
 
     #[test]
     fn auto_prefers_a_pool_with_a_schedulable_node() {

@@ -2,8 +2,8 @@
 
 use std::io;
 
-/// The 64-bit FNV-1a hash of `bytes`. Good enough to detect schedulers whose replicated state has diverged,
-/// but not cryptographically secure.
+/// The 64-bit FNV-1a hash of `bytes`. Good enough to detect schedulers whose replicated state has
+/// diverged, but not cryptographically secure.
 pub fn digest(bytes: &[u8]) -> u64 {
     Fnv::EMPTY.extend(bytes).0
 }
@@ -22,7 +22,9 @@ impl Fnv {
     const PRIME: u64 = 0x0000_0100_0000_01b3;
 
     fn extend(self, bytes: &[u8]) -> Fnv {
-        Fnv(bytes.iter().fold(self.0, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(Fnv::PRIME)))
+        Fnv(bytes
+            .iter()
+            .fold(self.0, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(Fnv::PRIME)))
     }
 }
 

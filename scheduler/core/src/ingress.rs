@@ -2,14 +2,16 @@
 
 pub mod caddyfile;
 
-use crate::hash::digest_of;
-use crate::state::{IngressHost, State};
+use std::cmp::Reverse;
+
 use dray_model::condition::Condition;
 use dray_model::ingress::{self, HostStatus, IngressRoute, TlsMode};
 use dray_model::secret::SecretId;
 use dray_model::spec::WorkloadSpec;
 use dray_model::{Task, Workload};
-use std::cmp::Reverse;
+
+use crate::hash::digest_of;
+use crate::state::{IngressHost, State};
 
 const READY: &str = "Ready";
 
@@ -64,7 +66,8 @@ impl<'a> Site<'a> {
                 (&workload.name, workload.service_ip, workload.spec.session_affinity, route)
             })
             .collect();
-        let values = self.tls_secret().and_then(|id| self.state.secret(&id)).map(|secret| &secret.values);
+        let values =
+            self.tls_secret().and_then(|id| self.state.secret(&id)).map(|secret| &secret.values);
         let fingerprints: Vec<u64> =
             values.into_iter().flatten().map(|(_, value)| value.fingerprint).collect();
         digest_of(&(routes, fingerprints, published_ports(self.state)))
@@ -81,24 +84,38 @@ impl<'a> Site<'a> {
         let is_ready = |workload: &Workload| {
             self.state.tasks_of(&workload.name).any(|task| self.state.is_task_ready(task))
         };
-        let idle = self.routes.iter().find(|(workload, route)| route.port.is_some() && !is_ready(workload));
+        let idle = self
+            .routes
+            .iter()
+            .find(|(workload, route)| route.port.is_some() && !is_ready(workload));
         match (task(self.state), status) {
-            _ if workload(self.state).is_none() => Condition::unmet(READY, "NotEnabled", NOT_ENABLED),
+            _ if workload(self.state).is_none() => {
+                Condition::unmet(READY, "NotEnabled", NOT_ENABLED)
+            }
             (None, _) => Condition::unmet(
                 READY,
                 "NotRunning",
-                format!("the ingress is down; see `clusterctl describe workload {}`", ingress::WORKLOAD),
-            ),
-            (_, None) => Condition::unmet(READY, "Pending", "waiting for the ingress to load the routes"),
-            (_, Some(HostStatus { error: Some(error), .. })) => Condition::failed(READY, "Invalid", error),
-            (_, Some(status)) => self.certificate_problem(status, now_ms).unwrap_or_else(|| match idle {
-                Some((workload, _)) => Condition::unmet(
-                    READY,
-                    "NoBackend",
-                    format!("workload {} has no ready task", workload.name),
+                format!(
+                    "the ingress is down; see `clusterctl describe workload {}`",
+                    ingress::WORKLOAD
                 ),
-                None => Condition::met(READY, "Ready", ""),
-            }),
+            ),
+            (_, None) => {
+                Condition::unmet(READY, "Pending", "waiting for the ingress to load the routes")
+            }
+            (_, Some(HostStatus { error: Some(error), .. })) => {
+                Condition::failed(READY, "Invalid", error)
+            }
+            (_, Some(status)) => {
+                self.certificate_problem(status, now_ms).unwrap_or_else(|| match idle {
+                    Some((workload, _)) => Condition::unmet(
+                        READY,
+                        "NoBackend",
+                        format!("workload {} has no ready task", workload.name),
+                    ),
+                    None => Condition::met(READY, "Ready", ""),
+                })
+            }
         }
     }
 
@@ -106,7 +123,9 @@ impl<'a> Site<'a> {
         let (reason, message) = match (&status.certificate, &status.certificate_error) {
             _ if self.tls() == TlsMode::None => return None,
             (None, Some(error)) => ("OrderFailed", format!("{error}; Caddy retries with backoff")),
-            (Some(_), Some(error)) => ("RenewalFailed", format!("{error}; Caddy retries with backoff")),
+            (Some(_), Some(error)) => {
+                ("RenewalFailed", format!("{error}; Caddy retries with backoff"))
+            }
             (None, None) => ("NoCertificate", "waiting for a certificate".into()),
             (Some(certificate), None) if certificate.expires_ms <= now_ms => {
                 ("Expired", "the certificate has expired".into())
@@ -127,7 +146,14 @@ pub fn workload(state: &State) -> Option<&Workload> {
 /// The node ports for HTTP and HTTPS, unless the ingress has a floating IP.
 fn published_ports(state: &State) -> [Option<u16>; 2] {
     [80, 443].map(|port| {
-        workload(state)?.spec.template.container().ports.iter().find(|one| one.port == port)?.publish
+        workload(state)?
+            .spec
+            .template
+            .container()
+            .ports
+            .iter()
+            .find(|one| one.port == port)?
+            .publish
     })
 }
 
@@ -136,7 +162,8 @@ pub fn task(state: &State) -> Option<&Task> {
     state.tasks_of(&workload(state)?.name).find(|task| state.is_task_ready(task))
 }
 
-/// Returns a warning if a workload has routes that nothing serves, or that probably lead to a closed port.
+/// Returns a warning if a workload has routes that nothing serves, or that probably lead to a
+/// closed port.
 pub(crate) fn warning(state: &State, spec: &WorkloadSpec) -> Option<String> {
     if !spec.ingress.is_empty() && workload(state).is_none() {
         return Some(format!("ingress: {NOT_ENABLED}"));
@@ -145,8 +172,9 @@ pub(crate) fn warning(state: &State, spec: &WorkloadSpec) -> Option<String> {
 }
 
 fn port_warning(spec: &WorkloadSpec) -> Option<String> {
-    let declared =
-        || spec.template.containers.iter().flat_map(|container| &container.ports).map(|port| port.port);
+    let declared = || {
+        spec.template.containers.iter().flat_map(|container| &container.ports).map(|port| port.port)
+    };
     let first = declared().next()?;
     let port = spec
         .ingress
@@ -154,7 +182,8 @@ fn port_warning(spec: &WorkloadSpec) -> Option<String> {
         .filter_map(|route| route.port)
         .find(|port| declared().all(|other| other != *port))?;
     Some(format!(
-        "ingress: a route leads to port {port}, which is in no container's `ports`; did you mean {first}?"
+        "ingress: a route leads to port {port}, which is in no container's `ports`; did you mean \
+         {first}?"
     ))
 }
 

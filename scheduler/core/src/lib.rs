@@ -1,10 +1,10 @@
-//! The scheduler's decision logic: commands ([`command`]), the replicated state ([`state`]), the state
-//! machine ([`apply()`]), the planner ([`plan()`]), load balancing ([`balance`]), node assignments
-//! ([`assignment()`]), failure detection ([`liveness`]), and a Raft voter ([`consensus`]). Schedulers of
-//! different releases agree on a cluster version ([`version`]).
+//! The scheduler's decision logic: commands ([`command`]), the replicated state ([`state`]), the
+//! state machine ([`apply()`]), the planner ([`plan()`]), load balancing ([`balance`]), node
+//! assignments ([`assignment()`]), failure detection ([`liveness`]), and a Raft voter
+//! ([`consensus`]). Schedulers of different releases agree on a cluster version ([`version`]).
 //!
-//! This crate does no I/O and reads no clock: time, seeds and bytes are arguments, and results are values.
-//! The same commands in the same order produce the same state on every scheduler.
+//! This crate does no I/O and reads no clock: time, seeds and bytes are arguments, and results are
+//! values. The same commands in the same order produce the same state on every scheduler.
 
 #![forbid(unsafe_code)]
 #![warn(clippy::wildcard_enum_match_arm)]

@@ -1,50 +1,55 @@
-//! Failure detection for nodes. Heartbeats are tracked only in the leader's memory; only changes of a node's
-//! status are replicated.
+//! Failure detection for nodes. Heartbeats are tracked only in the leader's memory; only changes of
+//! a node's status are replicated.
 //!
-//! **Why a lease is safe.** An agent runs a task that may restart elsewhere until `lease_ms` after it *sent*
-//! the last acknowledged heartbeat. The leader declares a node lost after a longer silence, `loss_ms`,
-//! counted from the *arrival* of the last heartbeat or, for a new leader, from its election. So the lease
-//! expires before the loss can be proposed, given these rules:
+//! **Why a lease is safe.** An agent runs a task that may restart elsewhere until `lease_ms` after
+//! it *sent* the last acknowledged heartbeat. The leader declares a node lost after a longer
+//! silence, `loss_ms`, counted from the *arrival* of the last heartbeat or, for a new leader, from
+//! its election. So the lease expires before the loss can be proposed, given these rules:
 //!
-//! - The leader acknowledges a heartbeat only after a read index that it requested *after* the heartbeat
-//!   arrived. A deposed leader that doesn't know it yet thus can't extend a lease past its successor's
-//!   election.
-//! - Once the leader considers a session lost, it acknowledges nothing more in it and closes it (see
-//!   [`LivenessTracker::heartbeat`]). The node starts a new session, which invalidates any pending command that marks
-//!   the old one as lost.
-//! - An agent thaws containers frozen by an expired lease only after it has received the full assignment of
-//!   its new session.
+//! - The leader acknowledges a heartbeat only after a read index that it requested *after* the
+//!   heartbeat arrived. A deposed leader that doesn't know it yet thus can't extend a lease past
+//!   its successor's election.
+//! - Once the leader considers a session lost, it acknowledges nothing more in it and closes it
+//!   (see [`LivenessTracker::heartbeat`]). The node starts a new session, which invalidates any
+//!   pending command that marks the old one as lost.
+//! - An agent thaws containers frozen by an expired lease only after it has received the full
+//!   assignment of its new session.
 //!
-//! A task with a longer lease restarts elsewhere only when the leader has seen its node lost for that long.
+//! A task with a longer lease restarts elsewhere only when the leader has seen its node lost for
+//! that long.
 //!
-//! **When all schedulers are down**, containers must keep running. An agent renews its own lease if more than
-//! half of all nodes have long heard from no leader (`dray_agent_core::fence`). So a leader declares a node lost
-//! only while it has been in contact, for longer than a lease, with at least half of the nodes that this node
-//! knows, and has proof that they have heard it lately. Any majority includes one of them.
+//! **When all schedulers are down**, containers must keep running. An agent renews its own lease if
+//! more than half of all nodes have long heard from no leader (`dray_agent_core::fence`). So a
+//! leader declares a node lost only while it has been in contact, for longer than a lease, with at
+//! least half of the nodes that this node knows, and has proof that they have heard it lately. Any
+//! majority includes one of them.
 //!
-//! In a large cluster a small witness set (see [`crate::witness`]) stands in for "all nodes" above. A silent node
-//! may use the last witness set it acknowledged or any later one, so the leader must be in contact with half
-//! of each. A node that isn't a witness still counts itself when it counts responses, so the leader must be
-//! in contact with *more* than half of a set that doesn't include the silent node.
+//! In a large cluster a small witness set (see [`crate::witness`]) stands in for "all nodes" above.
+//! A silent node may use the last witness set it acknowledged or any later one, so the leader must
+//! be in contact with half of each. A node that isn't a witness still counts itself when it counts
+//! responses, so the leader must be in contact with *more* than half of a set that doesn't include
+//! the silent node.
 //!
 //! A deleted node never counts, because the user has declared its machine permanently shut down.
 //! A node that is deleted or declared off is lost without any witnesses.
 
 pub(crate) mod witnesses;
 
-use crate::command::Op;
-use crate::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::Node;
 use dray_model::ids::NodeName;
-use std::collections::{BTreeMap, BTreeSet};
+
+use crate::command::Op;
+use crate::state::State;
 
 /// Heartbeat interval, lease duration and node loss timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeartbeatTiming {
     /// Interval between an agent's heartbeats.
     pub heartbeat_ms: u64,
-    /// The lease duration: how long after sending an acknowledged heartbeat an agent may keep running tasks
-    /// that could be restarted elsewhere.
+    /// The lease duration: how long after sending an acknowledged heartbeat an agent may keep
+    /// running tasks that could be restarted elsewhere.
     pub lease_ms: u64,
     /// How long the leader waits for a heartbeat before it declares the node lost.
     pub loss_ms: u64,
@@ -57,8 +62,8 @@ impl Default for HeartbeatTiming {
 }
 
 impl HeartbeatTiming {
-    /// Whether a lease always expires before the node is declared lost, with a margin of a quarter lease for
-    /// clock drift and for freezing containers.
+    /// Whether a lease always expires before the node is declared lost, with a margin of a quarter
+    /// lease for clock drift and for freezing containers.
     pub fn is_safe(self) -> bool {
         self.lease_ms + self.lease_ms / 4 <= self.loss_ms && self.heartbeat_ms * 2 <= self.lease_ms
     }
@@ -76,8 +81,8 @@ pub struct LivenessTracker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Session {
     number: u64,
-    /// Start of the current gap-free series of heartbeats. `None` if this leader hasn't had a heartbeat in
-    /// this agent session.
+    /// Start of the current gap-free series of heartbeats. `None` if this leader hasn't had a
+    /// heartbeat in this agent session.
     since_ms: Option<u64>,
     last_heartbeat_ms: u64,
     /// Only the first heartbeat shows that the node has received its welcome.
@@ -88,7 +93,8 @@ struct Session {
     lost_ms: Option<u64>,
     /// Generation (Raft log index) of the latest assignment that the node has acknowledged.
     acked_generation: u64,
-    /// Whether the node was declared lost in this agent session. The session's heartbeats are then rejected.
+    /// Whether the node was declared lost in this agent session. The session's heartbeats are then
+    /// rejected.
     lost: bool,
 }
 
@@ -108,8 +114,8 @@ impl Session {
     }
 }
 
-/// Counts for one set of witness nodes (which agents query while there is no leader): the members that aren't
-/// deleted, and those of them in steady contact with the leader.
+/// Counts for one set of witness nodes (which agents query while there is no leader): the members
+/// that aren't deleted, and those of them in steady contact with the leader.
 #[derive(Debug, Clone, Copy)]
 struct WitnessCounts {
     total: usize,
@@ -135,14 +141,14 @@ pub enum HeartbeatAction {
 }
 
 impl LivenessTracker {
-    /// Creates the node heartbeat tracker of a newly elected leader. Times are milliseconds on the leader's
-    /// monotonic clock.
+    /// Creates the node heartbeat tracker of a newly elected leader. Times are milliseconds on the
+    /// leader's monotonic clock.
     pub fn new(timing: HeartbeatTiming, elected_ms: u64) -> LivenessTracker {
         LivenessTracker { timing, elected_ms, sessions: BTreeMap::new() }
     }
 
-    /// Records the start of a node agent's session, after its registration has been applied from the Raft
-    /// log.
+    /// Records the start of a node agent's session, after its registration has been applied from
+    /// the Raft log.
     pub fn registered(&mut self, node: &NodeName, number: u64, now_ms: u64) {
         let over = |old: &Session| old.number > number || (old.number == number && old.lost);
         if !self.sessions.get(node).is_some_and(over) {
@@ -153,9 +159,9 @@ impl LivenessTracker {
 
     /// Whether a node has missed fewer than three heartbeats.
     pub fn is_beating(&self, node: &NodeName, now_ms: u64) -> bool {
-        self.sessions
-            .get(node)
-            .is_some_and(|session| now_ms < session.last_heartbeat_ms + 3 * self.timing.heartbeat_ms)
+        self.sessions.get(node).is_some_and(|session| {
+            now_ms < session.last_heartbeat_ms + 3 * self.timing.heartbeat_ms
+        })
     }
 
     /// Records a node's heartbeat in an agent session that started under this leader.
@@ -185,17 +191,20 @@ impl LivenessTracker {
         }
     }
 
-    /// Returns the commands that mark nodes as lost and update the set of witness nodes (which agents query
-    /// while there is no leader). Each is returned again until the replicated state reflects it, in case a
-    /// Raft proposal was dropped.
+    /// Returns the commands that mark nodes as lost and update the set of witness nodes (which
+    /// agents query while there is no leader). Each is returned again until the replicated state
+    /// reflects it, in case a Raft proposal was dropped.
     pub fn verdicts(&mut self, state: &State, now_ms: u64) -> Vec<Op> {
         let mut verdicts = Vec::new();
         let sets = state.witnesses().known_at(0);
-        let counts: Vec<_> = sets.map(|witnesses| self.count_witnesses(state, witnesses, now_ms)).collect();
+        let counts: Vec<_> =
+            sets.map(|witnesses| self.count_witnesses(state, witnesses, now_ms)).collect();
         for node in state.nodes().values() {
-            let session = self.ensure_session(&node.name, state.session(&node.name).unwrap_or_default());
+            let session =
+                self.ensure_session(&node.name, state.session(&node.name).unwrap_or_default());
             if node.is_ready() && self.check_lost(state, node, session, &counts, now_ms) {
-                verdicts.push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
+                verdicts
+                    .push(Op::MarkNodeLost { node: node.name.clone(), session: session.number });
             }
             verdicts.extend(self.expired_lease(state, node, now_ms));
         }
@@ -216,14 +225,16 @@ impl LivenessTracker {
         // The extra tenth allows for clocks that run at different speeds.
         let has_passed = |lease_ms: u64| lease_ms.saturating_add(lease_ms / 10) <= lost_for_ms;
         let leases = state.tasks_on(&node.name).map(|task| state.epoch_grants().lease_ms(&task.id));
-        let lease_ms =
-            leases.filter(|lease_ms| has_passed(*lease_ms) && !node.has_expired(*lease_ms)).max()?;
+        let lease_ms = leases
+            .filter(|lease_ms| has_passed(*lease_ms) && !node.has_expired(*lease_ms))
+            .max()?;
 
         Some(Op::ExpireLeases { node: node.name.clone(), session: session.number, lease_ms })
     }
 
-    /// Returns the heartbeat record of a node's session, creating it if necessary. For a session that started
-    /// under an earlier leader, the time without heartbeats counts from this leader's election.
+    /// Returns the heartbeat record of a node's session, creating it if necessary. For a session
+    /// that started under an earlier leader, the time without heartbeats counts from this leader's
+    /// election.
     fn ensure_session(&mut self, node: &NodeName, number: u64) -> Session {
         if let Some(known) = self.sessions.get(node) {
             return *known;
@@ -233,8 +244,8 @@ impl LivenessTracker {
         unseen
     }
 
-    /// Decides whether a node is lost because its heartbeats have stopped. The decision is final for the
-    /// agent's current session.
+    /// Decides whether a node is lost because its heartbeats have stopped. The decision is final
+    /// for the agent's current session.
     fn check_lost(
         &mut self,
         state: &State,
@@ -245,7 +256,10 @@ impl LivenessTracker {
     ) -> bool {
         let silent = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.loss_ms;
         let lost = session.lost
-            || (silent && (node.deleting || node.off || self.reaches_enough_witnesses(state, node, counts)));
+            || (silent
+                && (node.deleting
+                    || node.off
+                    || self.reaches_enough_witnesses(state, node, counts)));
         // A session that has just started may not be in the state yet.
         let lost = lost && state.session(&node.name) == Some(session.number);
         if lost && let Some(session) = self.sessions.get_mut(&node.name) {
@@ -254,46 +268,70 @@ impl LivenessTracker {
         lost
     }
 
-    /// Whether the leader is in contact with enough witness nodes that the unresponsive node can't renew its
-    /// leases on its own. It could do so only if a majority of the witnesses reported no leader.
-    fn reaches_enough_witnesses(&self, state: &State, silent: &Node, counts: &[WitnessCounts]) -> bool {
-        let acked_generation = self.sessions.get(&silent.name).map_or(0, |session| session.acked_generation);
+    /// Whether the leader is in contact with enough witness nodes that the unresponsive node can't
+    /// renew its leases on its own. It could do so only if a majority of the witnesses reported no
+    /// leader.
+    fn reaches_enough_witnesses(
+        &self,
+        state: &State,
+        silent: &Node,
+        counts: &[WitnessCounts],
+    ) -> bool {
+        let acked_generation =
+            self.sessions.get(&silent.name).map_or(0, |session| session.acked_generation);
         let total = state.witnesses().known_at(acked_generation).count();
-        let later = state.witnesses().known_at(acked_generation).zip(&counts[counts.len() - total..]);
+        let later =
+            state.witnesses().known_at(acked_generation).zip(&counts[counts.len() - total..]);
         later.into_iter().all(|(witnesses, WitnessCounts { total, in_contact })| {
-            if witnesses.contains(&silent.name) { 2 * in_contact >= *total } else { 2 * in_contact > *total }
+            if witnesses.contains(&silent.name) {
+                2 * in_contact >= *total
+            } else {
+                2 * in_contact > *total
+            }
         })
     }
 
-    /// Counts the witness nodes (which agents query while there is no leader) that this leader is in contact
-    /// with. Computed once for all unresponsive nodes, of which there may be thousands.
-    fn count_witnesses(&self, state: &State, witnesses: &BTreeSet<NodeName>, now_ms: u64) -> WitnessCounts {
+    /// Counts the witness nodes (which agents query while there is no leader) that this leader is
+    /// in contact with. Computed once for all unresponsive nodes, of which there may be thousands.
+    fn count_witnesses(
+        &self,
+        state: &State,
+        witnesses: &BTreeSet<NodeName>,
+        now_ms: u64,
+    ) -> WitnessCounts {
         let is_on = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
         let total = witnesses.iter().filter(is_on).count();
-        let in_contact = witnesses.iter().filter(is_on).filter(|name| self.is_steady(name, now_ms)).count();
+        let in_contact =
+            witnesses.iter().filter(is_on).filter(|name| self.is_steady(name, now_ms)).count();
         WitnessCounts { total, in_contact }
     }
 
-    /// Whether this leader has been in continuous contact with a node for longer than a lease, and still is.
+    /// Whether this leader has been in continuous contact with a node for longer than a lease, and
+    /// still is.
     fn is_steady(&self, node: &NodeName, now_ms: u64) -> bool {
         let lease_ms = self.timing.lease_ms + self.timing.lease_ms / 4;
         self.sessions.get(node).is_some_and(|session| {
-            let long = session.since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= lease_ms);
-            let lately = now_ms.saturating_sub(session.last_heartbeat_ms) < self.timing.lease_ms / 2;
-            let has_heard = now_ms.saturating_sub(session.answered_ms) < self.timing.lease_ms / 4 * 3;
+            let long =
+                session.since_ms.is_some_and(|since| now_ms.saturating_sub(since) >= lease_ms);
+            let lately =
+                now_ms.saturating_sub(session.last_heartbeat_ms) < self.timing.lease_ms / 2;
+            let has_heard =
+                now_ms.saturating_sub(session.answered_ms) < self.timing.lease_ms / 4 * 3;
             long && lately && has_heard && !session.lost
         })
     }
 
-    /// Returns the command that drops older sets of witness nodes (which agents query while there is no
-    /// leader) once all ready nodes have acknowledged a newer one. A lost node receives the current set
-    /// before it runs anything again.
+    /// Returns the command that drops older sets of witness nodes (which agents query while there
+    /// is no leader) once all ready nodes have acknowledged a newer one. A lost node receives the
+    /// current set before it runs anything again.
     fn prune_witness_sets(&self, state: &State) -> Option<Op> {
         state.witnesses().acknowledged_at(u64::MAX)?;
         let live = state.ready_nodes().filter(|node| !node.deleting);
-        let acked_generations =
-            live.map(|node| self.sessions.get(&node.name).map_or(0, |session| session.acked_generation));
-        let since = state.witnesses().acknowledged_at(acked_generations.min().unwrap_or(u64::MAX))?;
+        let acked_generations = live.map(|node| {
+            self.sessions.get(&node.name).map_or(0, |session| session.acked_generation)
+        });
+        let since =
+            state.witnesses().acknowledged_at(acked_generations.min().unwrap_or(u64::MAX))?;
         Some(Op::PruneWitnessSets { since })
     }
 
@@ -305,12 +343,13 @@ impl LivenessTracker {
         state.ready_nodes().filter(|node| !is_heard(node)).map(|node| node.name.clone()).collect()
     }
 
-    /// Returns the commands that mark nodes as silent (missing heartbeats) or no longer silent. Users thus
-    /// see a warning before a node's lease expires and its tasks are frozen.
+    /// Returns the commands that mark nodes as silent (missing heartbeats) or no longer silent.
+    /// Users thus see a warning before a node's lease expires and its tasks are frozen.
     pub fn silence_changes(&self, state: &State, now_ms: u64) -> Vec<Op> {
         let change = |node: &Node| {
             let session = self.sessions.get(&node.name).filter(|session| !session.lost)?;
-            let is_late = now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
+            let is_late =
+                now_ms.saturating_sub(session.last_heartbeat_ms) >= self.timing.lease_ms / 4 * 3;
             // A silent node stays silent across an election until the new leader hears from it.
             let silent = is_late || (node.silent && session.since_ms.is_none());
             (silent != node.silent).then(|| Op::RecordSilence {
@@ -322,8 +361,8 @@ impl LivenessTracker {
         state.ready_nodes().filter_map(change).collect()
     }
 
-    /// Time since this leader last had a heartbeat from a node. `None` if it never did, or if it has declared
-    /// the node lost.
+    /// Time since this leader last had a heartbeat from a node. `None` if it never did, or if it
+    /// has declared the node lost.
     pub fn age_ms(&self, node: &NodeName, now_ms: u64) -> Option<u64> {
         let heard = |session: &&Session| !session.lost && session.since_ms.is_some();
         let session = self.sessions.get(node).filter(heard)?;
@@ -338,7 +377,8 @@ mod tests {
 
     fn lost(tracker: &mut LivenessTracker, state: &State, now_ms: u64) -> Vec<String> {
         let verdicts = tracker.verdicts(state, now_ms).into_iter();
-        let name = |op| if let Op::MarkNodeLost { node, .. } = op { Some(node.to_string()) } else { None };
+        let name =
+            |op| if let Op::MarkNodeLost { node, .. } = op { Some(node.to_string()) } else { None };
         verdicts.filter_map(name).collect()
     }
 
@@ -404,7 +444,10 @@ mod tests {
         bench.heartbeat("node-2", 60_000);
         bench.heartbeat_between("node-1", 61_000, 68_000);
         bench.heartbeat_between("node-2", 61_000, 68_000);
-        assert!(bench.lost(68_000).is_empty(), "in contact with two nodes, but not for long enough");
+        assert!(
+            bench.lost(68_000).is_empty(),
+            "in contact with two nodes, but not for long enough"
+        );
         bench.heartbeat("node-1", 69_000);
         bench.heartbeat("node-2", 69_000);
         assert_eq!(bench.lost(69_000), ["node-3"]);
@@ -420,7 +463,11 @@ mod tests {
             let op = Op::DeleteNode { node: deleted.parse().unwrap(), force: true };
             testing::run(&mut bench.state, op).unwrap();
         }
-        assert_eq!(bench.lost(60_000), ["node-2", "node-3", "node-4"], "in contact with one of two nodes");
+        assert_eq!(
+            bench.lost(60_000),
+            ["node-2", "node-3", "node-4"],
+            "in contact with one of two nodes"
+        );
     }
 
     #[test]

@@ -1,29 +1,31 @@
 //! The cost model for node load. Placement, drains and the balancer all use it to compare nodes.
 //!
-//! Load costs nothing up to 80% of a node's capacity (the knee). Above that, the cost is the square of the
-//! excess, averaged over three hours of history with recent samples weighted most. The unit is cores of unmet
-//! demand: on a full node, one more core of demand costs one. As a result, an idle but uneven cluster costs
-//! nothing, and tasks that peak at the same time cost more on one node than apart.
+//! Load costs nothing up to 80% of a node's capacity (the knee). Above that, the cost is the square
+//! of the excess, averaged over three hours of history with recent samples weighted most. The unit
+//! is cores of unmet demand: on a full node, one more core of demand costs one. As a result, an
+//! idle but uneven cluster costs nothing, and tasks that peak at the same time cost more on one
+//! node than apart.
 
 mod metrics;
 
-pub use metrics::Metrics;
+use std::collections::BTreeMap;
 
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{DemandSeries, SAMPLES, SATURATION_THRESHOLD, UNMET_DEMAND_FACTOR, millis};
-use std::collections::BTreeMap;
+pub use metrics::Metrics;
 
-/// Fraction of a node's capacity above which its load counts as contention, and so has a cost for placement
-/// and balancing.
+/// Fraction of a node's capacity above which its load counts as contention, and so has a cost for
+/// placement and balancing.
 pub const COST_KNEE: f32 = 0.8;
 /// Maximum fraction of the target node's memory that may be in use after a migration.
 const MEMORY_LIMIT: f32 = 0.95;
-/// Weight of a memory shortage relative to a CPU shortage. Memory weighs more because it leads to OOM kills.
+/// Weight of a memory shortage relative to a CPU shortage. Memory weighs more because it leads to
+/// OOM kills.
 const MEMORY_WEIGHT: f32 = 4.0;
 
-/// Weight of each sample in a CPU demand history. The n-th most recent five-minute period weighs 1/n; within
-/// the first period, the last minute weighs most.
+/// Weight of each sample in a CPU demand history. The n-th most recent five-minute period weighs
+/// 1/n; within the first period, the last minute weighs most.
 const SAMPLE_WEIGHTS: DemandSeries = {
     let mut weights = [0.0; SAMPLES];
     (weights[0], weights[1], weights[2]) = (0.7, 0.15, 0.15);
@@ -81,7 +83,8 @@ pub struct NodeLoad {
     pub memory_bytes: f32,
     /// Total demand of everything that runs on the node or is migrating to it.
     pub demand: Demand,
-    /// Whether the node's CPUs were fully used in the last sample. If so, its tasks' real demand is unknown.
+    /// Whether the node's CPUs were fully used in the last sample. If so, its tasks' real demand is
+    /// unknown.
     pub is_saturated: bool,
 }
 
@@ -105,9 +108,10 @@ impl NodeLoad {
         self.cost_above(COST_KNEE)
     }
 
-    /// Returns the contention cost that a task from the node `source` would add to this node. If the task
-    /// would saturate this node as much as `source`, the tasks here are assumed to have unmet demand too.
-    /// Otherwise the task's current node would always look worse, and the task would migrate back and forth.
+    /// Returns the contention cost that a task from the node `source` would add to this node. If
+    /// the task would saturate this node as much as `source`, the tasks here are assumed to have
+    /// unmet demand too. Otherwise the task's current node would always look worse, and the task
+    /// would migrate back and forth.
     pub(crate) fn added_cost(&self, task: &Demand, source: &NodeLoad) -> f32 {
         let mut joined = self.with(task);
         for (at, own) in self.demand.cpu.into_iter().enumerate() {
@@ -123,16 +127,16 @@ impl NodeLoad {
         joined.cost() - self.cost()
     }
 
-    /// Returns the node's contention cost, counting the load above the fraction `knee` of its capacity. A
-    /// value below [`COST_KNEE`] leaves a safety margin.
+    /// Returns the node's contention cost, counting the load above the fraction `knee` of its
+    /// capacity. A value below [`COST_KNEE`] leaves a safety margin.
     pub(crate) fn cost_above(&self, knee: f32) -> f32 {
         let samples = self.demand.cpu.iter().zip(&SAMPLE_WEIGHTS);
         let cpu = samples.map(|(cores, weight)| weight * excess(cores / self.cores, knee));
         self.cores * (cpu.sum::<f32>() + MEMORY_WEIGHT * excess(self.memory_share(), knee))
     }
 
-    /// Returns the contention cost that the node's CPU demand of the last 30 seconds would have if it were
-    /// sustained.
+    /// Returns the contention cost that the node's CPU demand of the last 30 seconds would have if
+    /// it were sustained.
     pub(crate) fn current_cpu_cost(&self) -> f32 {
         self.cores * excess(self.cpu_share(), COST_KNEE)
     }
@@ -163,8 +167,8 @@ impl NodeLoad {
     }
 }
 
-/// Returns the contention cost of one utilization sample `share` above the threshold `knee`, as a fraction of
-/// the node's capacity.
+/// Returns the contention cost of one utilization sample `share` above the threshold `knee`, as a
+/// fraction of the node's capacity.
 fn excess(share: f32, knee: f32) -> f32 {
     (share - knee).max(0.0).powi(2) / (2.0 * (1.0 - COST_KNEE))
 }
@@ -179,7 +183,8 @@ pub struct TaskLoad {
     pub volume_bytes: u64,
 }
 
-/// The load of the whole cluster at one point in time, assuming that all in-progress migrations succeed.
+/// The load of the whole cluster at one point in time, assuming that all in-progress migrations
+/// succeed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ClusterLoad {
     /// Load of each node that has reported recently.
@@ -202,8 +207,11 @@ mod tests {
     use super::*;
 
     fn cost(cpu_millis: u64, memory_bytes: u64) -> u64 {
-        let demand =
-            Demand::steady(ResourceAmounts { cpu_millis, memory_bytes, ..ResourceAmounts::default() });
+        let demand = Demand::steady(ResourceAmounts {
+            cpu_millis,
+            memory_bytes,
+            ..ResourceAmounts::default()
+        });
         millis(NodeLoad { cores: 10.0, memory_bytes: 100.0, demand, is_saturated: false }.cost())
     }
 

@@ -1,24 +1,28 @@
-//! Decides the course of a rolling maintenance ([`dray_model::maintenance`]): the order of the machines, whether one
-//! may go down, and when its next step begins.
+//! Decides the course of a rolling maintenance ([`dray_model::maintenance`]): the order of the
+//! machines, whether one may go down, and when its next step begins.
 //!
-//! The emptiest machine goes first, and drains prefer machines that are done, so only the first machine's tasks migrate
-//! twice.
+//! The emptiest machine goes first, and drains prefer machines that are done, so only the first
+//! machine's tasks migrate twice.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dray_model::ids::NodeName;
+use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
+use dray_model::node::PlannedOutage;
+use dray_model::{Node, Task, TaskId};
+use humantime::format_duration;
 
 use crate::command::{Command, MaintenanceChange, Op};
 use crate::conditions::{DRAINED, of_node};
 use crate::liveness::witnesses;
 use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
-use crate::place::{ClusterSnapshot, DrainMethod, DrainPlan, plan_drain, to_drain, waits_for_budget};
+use crate::place::{
+    ClusterSnapshot, DrainMethod, DrainPlan, plan_drain, to_drain, waits_for_budget,
+};
 use crate::state::State;
 use crate::volume_replication::VolumeGroup;
-use dray_model::ids::NodeName;
-use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
-use dray_model::node::PlannedOutage;
-use dray_model::{Node, Task, TaskId};
-use humantime::format_duration;
-use std::collections::BTreeSet;
-use std::time::Duration;
 
 /// How long a blocker must last to fail a step. Many pass by themselves.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,19 +82,33 @@ pub fn order<'a>(state: &State, nodes: impl Iterator<Item = &'a Node>) -> Vec<No
 
 /// Returns the scheduler on a node's machine.
 pub fn scheduler_on(state: &State, node: &Node) -> Option<u64> {
-    let own: Vec<_> = node.info.addresses().map(Into::into).chain([node.info.peer_address.ip()]).collect();
-    state.members().current().iter().find(|(_, member)| own.contains(&member.address.ip())).map(|(id, _)| *id)
+    let own: Vec<_> =
+        node.info.addresses().map(Into::into).chain([node.info.peer_address.ip()]).collect();
+    state
+        .members()
+        .current()
+        .iter()
+        .find(|(_, member)| own.contains(&member.address.ip()))
+        .map(|(id, _)| *id)
 }
 
 /// Returns why a node's turn can't begin now, if it can't.
-pub fn blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
+pub fn blocker(
+    state: &State,
+    spec: &MaintenanceSpec,
+    node: &Node,
+    seen: &Observation,
+) -> Option<String> {
     let name = &node.name;
     if !node.is_responsive() {
         return Some(format!("{name} doesn't respond"));
     }
-    if matches!(spec.command, Some(MachineCommand::Shell(_))) && !node.info.capabilities.allows_commands {
+    if matches!(spec.command, Some(MachineCommand::Shell(_)))
+        && !node.info.capabilities.allows_commands
+    {
         return Some(format!(
-            "{name} runs no commands of users; set `maintenance.allow_commands = true` in its node-agent.toml"
+            "{name} runs no commands of users; set `maintenance.allow_commands = true` in its \
+             node-agent.toml"
         ));
     }
     let remedy = if spec.allow_stop {
@@ -118,7 +136,12 @@ pub fn stopped_tasks(
     fallbacks.into_keys().collect()
 }
 
-fn plan_turn(state: &State, spec: &MaintenanceSpec, name: &NodeName, seen: &Observation) -> DrainPlan {
+fn plan_turn(
+    state: &State,
+    spec: &MaintenanceSpec,
+    name: &NodeName,
+    seen: &Observation,
+) -> DrainPlan {
     let mut draft = state.clone();
     crate::apply(
         &mut draft,
@@ -130,23 +153,42 @@ fn plan_turn(state: &State, spec: &MaintenanceSpec, name: &NodeName, seen: &Obse
     plan_drain(ClusterSnapshot::with_loads(&draft, &seen.loads), name)
 }
 
-fn quorum_blocker(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
+fn quorum_blocker(
+    state: &State,
+    spec: &MaintenanceSpec,
+    node: &Node,
+    seen: &Observation,
+) -> Option<String> {
     let own = scheduler_on(state, node).filter(|_| !spec.allow_outage)?;
     let all = state.members().voters().count();
     let left = substitutes(state, own, seen).count();
     (2 * left <= all).then(|| {
-        format!("without {}, only {left} of {all} schedulers would be up, which is no quorum; fix or add schedulers, or use --allow-outage", node.name)
+        format!(
+            "without {}, only {left} of {all} schedulers would be up, which is no quorum; fix or \
+             add schedulers, or use --allow-outage",
+            node.name
+        )
     })
 }
 
-fn substitutes<'a>(state: &'a State, own: u64, seen: &'a Observation) -> impl Iterator<Item = u64> + 'a {
+fn substitutes<'a>(
+    state: &'a State,
+    own: u64,
+    seen: &'a Observation,
+) -> impl Iterator<Item = u64> + 'a {
     state.members().voters().filter(move |id| *id != own && seen.healthy.contains(id))
 }
 
 /// Returns why a command or a reboot must not begin now. Much can change before a user resumes.
-fn hazard(state: &State, spec: &MaintenanceSpec, node: &Node, seen: &Observation) -> Option<String> {
-    let left =
-        to_drain(state, &node.name).first().map(|task| format!("{} is on {} again", task.id, node.name));
+fn hazard(
+    state: &State,
+    spec: &MaintenanceSpec,
+    node: &Node,
+    seen: &Observation,
+) -> Option<String> {
+    let left = to_drain(state, &node.name)
+        .first()
+        .map(|task| format!("{} is on {} again", task.id, node.name));
     left.or_else(|| quorum_blocker(state, spec, node, seen))
 }
 
@@ -165,9 +207,8 @@ pub fn question(state: &State, running: &Maintenance, seen: &Observation) -> Opt
         | MaintenanceStep::Returning => None,
         MaintenanceStep::Connections => Some(AgentQuestion::Connections),
         MaintenanceStep::Command => running.spec.command.clone().map(AgentQuestion::Run),
-        MaintenanceStep::Rebooting => {
-            (node.info.boot_id == running.boot_id).then_some(AgentQuestion::Run(MachineCommand::Reboot))
-        }
+        MaintenanceStep::Rebooting => (node.info.boot_id == running.boot_id)
+            .then_some(AgentQuestion::Run(MachineCommand::Reboot)),
     }
 }
 
@@ -184,8 +225,8 @@ pub fn decide(
     let Some(node) = state.node(running.current()?) else {
         return Some(MaintenanceAction::Propose(MaintenanceChange::Advance { attempt }));
     };
-    let is_late =
-        since(running.since_ms) >= running.spec.step_timeout && running.step != MaintenanceStep::Connections;
+    let is_late = since(running.since_ms) >= running.spec.step_timeout
+        && running.step != MaintenanceStep::Connections;
     let change = match status(state, running, node, seen, now_ms) {
         StepStatus::Done => match successor(state, running, node, seen) {
             Some(other) => return Some(MaintenanceAction::TransferLeadership(other)),
@@ -197,11 +238,18 @@ pub fn decide(
             MaintenanceChange::Fail { attempt, message }
         }
         StepStatus::Failed(message) => MaintenanceChange::Fail { attempt, message },
-        StepStatus::Waiting(message) | StepStatus::Blocked(message) if is_late => MaintenanceChange::Fail {
-            attempt,
-            message: format!("timed out after {}: {message}", format_duration(running.spec.step_timeout)),
-        },
-        StepStatus::Waiting(message) | StepStatus::Blocked(message) if message == running.message => {
+        StepStatus::Waiting(message) | StepStatus::Blocked(message) if is_late => {
+            MaintenanceChange::Fail {
+                attempt,
+                message: format!(
+                    "timed out after {}: {message}",
+                    format_duration(running.spec.step_timeout)
+                ),
+            }
+        }
+        StepStatus::Waiting(message) | StepStatus::Blocked(message)
+            if message == running.message =>
+        {
             return None;
         }
         StepStatus::Waiting(message) | StepStatus::Blocked(message) => {
@@ -211,7 +259,8 @@ pub fn decide(
     Some(MaintenanceAction::Propose(change))
 }
 
-/// Returns the scheduler that must take over before the next step, preferring one whose machine is done.
+/// Returns the scheduler that must take over before the next step, preferring one whose machine is
+/// done.
 fn successor(state: &State, running: &Maintenance, node: &Node, seen: &Observation) -> Option<u64> {
     let is_back = matches!(
         running.step,
@@ -223,18 +272,25 @@ fn successor(state: &State, running: &Maintenance, node: &Node, seen: &Observati
     substitutes(state, own, seen).min_by_key(|id| pending.contains(id))
 }
 
-fn status(state: &State, running: &Maintenance, node: &Node, seen: &Observation, now_ms: u64) -> StepStatus {
+fn status(
+    state: &State,
+    running: &Maintenance,
+    node: &Node,
+    seen: &Observation,
+    now_ms: u64,
+) -> StepStatus {
     let elapsed = Duration::from_millis(now_ms.saturating_sub(running.since_ms));
     let name = &node.name;
     let spec = &running.spec;
     // Each step after this one may take the machine down.
-    let if_safe =
-        || quorum_blocker(state, spec, node, seen).map_or_else(|| drained(state, node), StepStatus::Blocked);
+    let if_safe = || {
+        quorum_blocker(state, spec, node, seen)
+            .map_or_else(|| drained(state, node), StepStatus::Blocked)
+    };
     let or_hazard = |message| hazard(state, spec, node, seen).unwrap_or(message);
     match (running.step, &seen.answer) {
-        (MaintenanceStep::Waiting, _) => {
-            blocker(state, spec, node, seen).map_or(StepStatus::Done, |why| blocked(state, node, why))
-        }
+        (MaintenanceStep::Waiting, _) => blocker(state, spec, node, seen)
+            .map_or(StepStatus::Done, |why| blocked(state, node, why)),
         (MaintenanceStep::Recovering, _) => {
             unhealthy(state, node, seen, now_ms).map_or(StepStatus::Done, StepStatus::Waiting)
         }
@@ -248,8 +304,12 @@ fn status(state: &State, running: &Maintenance, node: &Node, seen: &Observation,
         (MaintenanceStep::Rebooting, _) => {
             StepStatus::Waiting(or_hazard(format!("waiting for {name} to boot")))
         }
-        (MaintenanceStep::Connections, None) => StepStatus::Blocked(format!("{name} doesn't respond")),
-        (MaintenanceStep::Command, None) => StepStatus::Waiting(or_hazard(format!("{name} doesn't respond"))),
+        (MaintenanceStep::Connections, None) => {
+            StepStatus::Blocked(format!("{name} doesn't respond"))
+        }
+        (MaintenanceStep::Command, None) => {
+            StepStatus::Waiting(or_hazard(format!("{name} doesn't respond")))
+        }
         (_, Some(AgentAnswer::HookPending(task))) => {
             let message = format!("the hook hasn't moved the floating IP of {task} yet");
             if elapsed >= spec.connections_timeout {
@@ -267,18 +327,26 @@ fn status(state: &State, running: &Maintenance, node: &Node, seen: &Observation,
             if elapsed >= spec.connections_timeout =>
         {
             StepStatus::Failed(format!(
-                "{left}; resume to wait longer, or cancel and start again with --cut-connections (docs/maintenance.md)"
+                "{left}; resume to wait longer, or cancel and start again with --cut-connections \
+                 (docs/maintenance.md)"
             ))
         }
-        (MaintenanceStep::Connections | MaintenanceStep::Command, Some(AgentAnswer::Busy(what))) => {
-            StepStatus::Waiting(what.clone())
+        (
+            MaintenanceStep::Connections | MaintenanceStep::Command,
+            Some(AgentAnswer::Busy(what)),
+        ) => StepStatus::Waiting(what.clone()),
+        (MaintenanceStep::Connections | MaintenanceStep::Command, Some(AgentAnswer::Done)) => {
+            if_safe()
         }
-        (MaintenanceStep::Connections | MaintenanceStep::Command, Some(AgentAnswer::Done)) => if_safe(),
     }
 }
 
 fn blocked(state: &State, node: &Node, why: String) -> StepStatus {
-    if waits_for_budget(state, &node.name) { StepStatus::Waiting(why) } else { StepStatus::Blocked(why) }
+    if waits_for_budget(state, &node.name) {
+        StepStatus::Waiting(why)
+    } else {
+        StepStatus::Blocked(why)
+    }
 }
 
 /// Returns whether a node that shuts down has nothing left to wait for, and how far its drain is.
@@ -294,9 +362,10 @@ fn drained(state: &State, node: &Node) -> StepStatus {
     match of_node(state, node).into_iter().find(|condition| condition.kind == DRAINED) {
         Some(condition) if condition.failed => blocked(state, node, condition.message),
         Some(condition) if !condition.status => StepStatus::Waiting(condition.message),
-        Some(_) | None if is_needed_as_witness(state, node) => {
-            StepStatus::Waiting(format!("waiting for the other node to stop relying on {}", node.name))
-        }
+        Some(_) | None if is_needed_as_witness(state, node) => StepStatus::Waiting(format!(
+            "waiting for the other node to stop relying on {}",
+            node.name
+        )),
         Some(_) | None => StepStatus::Done,
     }
 }
@@ -304,9 +373,13 @@ fn drained(state: &State, node: &Node) -> StepStatus {
 /// Names a machine that has failed since its turn, perhaps because of it.
 fn broken_machine(state: &State) -> Option<String> {
     let open = state.open_maintenance()?;
-    let mut done =
-        open.nodes.iter().filter(|name| !open.pending.contains(*name)).filter_map(|name| state.node(name));
-    let name = &done.find(|node| !node.is_responsive() || state.faults_of(node).next().is_some())?.name;
+    let mut done = open
+        .nodes
+        .iter()
+        .filter(|name| !open.pending.contains(*name))
+        .filter_map(|name| state.node(name));
+    let name =
+        &done.find(|node| !node.is_responsive() || state.faults_of(node).next().is_some())?.name;
 
     Some(format!("{name} has failed since its turn; see `clusterctl describe node {name}`"))
 }
@@ -325,7 +398,9 @@ fn unhealthy(state: &State, node: &Node, seen: &Observation, now_ms: u64) -> Opt
     } else if node.info.capabilities.criu.is_empty()
         && state.ready_nodes().any(|other| !other.info.capabilities.criu.is_empty())
     {
-        Some(format!("{name} has no working CRIU, so no task can migrate there; see `clusterctl doctor`"))
+        Some(format!(
+            "{name} has no working CRIU, so no task can migrate there; see `clusterctl doctor`"
+        ))
     } else if node.unprobed {
         Some(format!("waiting for the probes of {name}"))
     } else if let Some((probe, fault)) = state.faults_of(node).next() {
@@ -353,15 +428,22 @@ fn degraded(state: &State, running: &Maintenance, now_ms: u64) -> Option<String>
 }
 
 /// Names a task that should be serving, and hasn't been for its workload's `minReady`.
-fn unsteady<'a>(state: &State, tasks: impl Iterator<Item = &'a Task>, now_ms: u64) -> Option<String> {
+fn unsteady<'a>(
+    state: &State,
+    tasks: impl Iterator<Item = &'a Task>,
+    now_ms: u64,
+) -> Option<String> {
     let started_ms = state.maintenance()?.started_ms;
     for task in tasks.filter(|task| {
-        state.is_wanted(&task.id) && !task.paused && task.suspended.is_none() && !state.has_exited(task)
+        state.is_wanted(&task.id)
+            && !task.paused
+            && task.suspended.is_none()
+            && !state.has_exited(task)
     }) {
         let ready_ms = task.observed.last_transition_ms;
         let min_ready = state.workload(&task.id.workload)?.spec.update.min_ready;
-        let is_new =
-            ready_ms > started_ms && Duration::from_millis(now_ms.saturating_sub(ready_ms)) < min_ready;
+        let is_new = ready_ms > started_ms
+            && Duration::from_millis(now_ms.saturating_sub(ready_ms)) < min_ready;
         if is_new || !state.is_task_ready(task) {
             return Some(format!(
                 "waiting for task {0} to be ready; see `clusterctl describe task {0}`",

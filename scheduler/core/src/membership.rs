@@ -5,12 +5,13 @@
 //!            '--------- remove --------'--> removed: its ID is never used again
 //! ```
 //!
-//! A member's promises to the others, its votes and acknowledgments, are in its data directory. A scheduler that
-//! has lost its data can therefore come back only as a new member.
+//! A member's promises to the others, its votes and acknowledgments, are in its data directory. A
+//! scheduler that has lost its data can therefore come back only as a new member.
 
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
 
 /// The current and the former schedulers, by Raft ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,7 +26,8 @@ pub struct Member {
     pub address: SocketAddr,
     /// False for a learner, which receives the log but doesn't count toward the quorum.
     pub is_voter: bool,
-    /// Identifies the process that was added. No other may start as this member with an empty data directory.
+    /// Identifies the process that was added. No other may start as this member with an empty data
+    /// directory.
     pub nonce: u64,
 }
 
@@ -59,20 +61,22 @@ pub enum MembershipError {
     #[error("scheduler {id} not found; `clusterctl cluster status` lists the schedulers")]
     Unknown { id: u64 },
     #[error(
-        "scheduler {id} was removed, and IDs are never reused; add the machine again with `clusterctl node add \
-         --scheduler`, or give it an empty data directory and an unused ID, such as {unused}"
+        "scheduler {id} was removed, and IDs are never reused; add the machine again with \
+         `clusterctl node add --scheduler`, or give it an empty data directory and an unused ID, \
+         such as {unused}"
     )]
     WasRemoved { id: u64, unused: u64 },
     #[error(
-        "scheduler {id} is already a member, but has no data, so it could vote twice; if its disk is lost, run \
-         `clusterctl scheduler remove {id}`, and give the machine an unused ID, such as {unused}"
+        "scheduler {id} is already a member, but has no data, so it could vote twice; if its disk \
+         is lost, run `clusterctl scheduler remove {id}`, and give the machine an unused ID, such \
+         as {unused}"
     )]
     LostData { id: u64, unused: u64 },
     #[error("scheduler {id} is the only voting scheduler; add another one before you remove it")]
     LastVoter { id: u64 },
     #[error(
-        "removing scheduler {id} would lose the quorum: of the {voters} remaining schedulers, {unavailable:?} would be \
-         unavailable; remove or repair those first"
+        "removing scheduler {id} would lose the quorum: of the {voters} remaining schedulers, \
+         {unavailable:?} would be unavailable; remove or repair those first"
     )]
     WouldLoseQuorum { id: u64, voters: usize, unavailable: Vec<u64> },
 }
@@ -131,7 +135,9 @@ impl Members {
                     nonce: *nonce,
                 });
             }
-            MembershipChange::Promote { .. } => next.current.get_mut(&id).ok_or(unknown)?.is_voter = true,
+            MembershipChange::Promote { .. } => {
+                next.current.get_mut(&id).ok_or(unknown)?.is_voter = true
+            }
             MembershipChange::SetAddress { address, .. } => {
                 self.check_not_removed(id)?;
                 next.current.get_mut(&id).ok_or(unknown)?.address = *address;
@@ -161,12 +167,21 @@ impl Members {
     }
 
     pub(crate) fn unused_id(&self) -> u64 {
-        self.current.keys().chain(&self.removed).max().map_or(1, |highest| highest.saturating_add(1))
+        self.current
+            .keys()
+            .chain(&self.removed)
+            .max()
+            .map_or(1, |highest| highest.saturating_add(1))
     }
 
     /// Checks that the voters that remain after the removal of `id` have a quorum.
-    fn check_quorum_without(&self, id: u64, unavailable: &BTreeSet<u64>) -> Result<(), MembershipError> {
-        let unavailable: Vec<u64> = self.voters().filter(|voter| unavailable.contains(voter)).collect();
+    fn check_quorum_without(
+        &self,
+        id: u64,
+        unavailable: &BTreeSet<u64>,
+    ) -> Result<(), MembershipError> {
+        let unavailable: Vec<u64> =
+            self.voters().filter(|voter| unavailable.contains(voter)).collect();
         match self.voters().count() {
             0 => Err(MembershipError::LastVoter { id }),
             voters if 2 * unavailable.len() >= voters => {
@@ -190,7 +205,9 @@ mod tests {
     }
 
     fn voters(count: u64) -> Members {
-        let join = |members: Members, id| members.with(&add(id, id))?.with(&MembershipChange::Promote { id });
+        let join = |members: Members, id| {
+            members.with(&add(id, id))?.with(&MembershipChange::Promote { id })
+        };
         (1..=count).try_fold(Members::default(), join).unwrap()
     }
 
@@ -225,7 +242,10 @@ mod tests {
     #[test]
     fn id_belongs_to_one_process() {
         assert_eq!(voters(3).with(&add(2, 2)), Ok(voters(3)));
-        assert_eq!(voters(3).with(&add(2, 20)), Err(MembershipError::LostData { id: 2, unused: 4 }));
+        assert_eq!(
+            voters(3).with(&add(2, 20)),
+            Err(MembershipError::LostData { id: 2, unused: 4 })
+        );
         let removed = voters(3).with(&remove(3, &[])).unwrap();
         assert_eq!(removed.with(&add(3, 3)), Err(MembershipError::WasRemoved { id: 3, unused: 4 }));
     }

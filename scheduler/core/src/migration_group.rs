@@ -1,19 +1,21 @@
-//! Migration groups (migrations that are frozen and committed together) and their concurrency limits. A
-//! single migration is treated as a group of one.
+//! Migration groups (migrations that are frozen and committed together) and their concurrency
+//! limits. A single migration is treated as a group of one.
 //!
-//! A group counts once against the limit of each of its nodes and each source-target pair of nodes (a
-//! *link*), however many tasks it has. Its members are frozen together, so they can't wait for each other's
-//! turn.
+//! A group counts once against the limit of each of its nodes and each source-target pair of nodes
+//! (a *link*), however many tasks it has. Its members are frozen together, so they can't wait for
+//! each other's turn.
 //!
 //! The limits are fair: a migration doesn't wait for those that it [overtakes](Lane::overtakes).
 
-use crate::refusal::Refusal;
-use crate::state::{DRAIN_REASON_PREFIX, MigrationTrigger, State};
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::OnTimeout;
 use dray_model::{Migration, MigrationPhase, Task};
-use std::collections::{BTreeMap, BTreeSet};
+
+use crate::refusal::Refusal;
+use crate::state::{DRAIN_REASON_PREFIX, MigrationTrigger, State};
 
 /// All members of a migration's group, including the migration itself.
 pub(crate) fn members_of(state: &State, id: MigrationId) -> Option<Vec<Migration>> {
@@ -64,10 +66,11 @@ impl<'a> Lane<'a> {
         }
     }
 
-    /// Whether this lane's migrations ignore `other`. A drain overtakes users' migrations, and every namespace
-    /// overtakes the slow migrations of the others.
+    /// Whether this lane's migrations ignore `other`. A drain overtakes users' migrations, and
+    /// every namespace overtakes the slow migrations of the others.
     pub fn overtakes(self, other: &Migration, now_ms: u64) -> bool {
-        let started = other.history.iter().find(|entered| entered.phase >= MigrationPhase::Reserved);
+        let started =
+            other.history.iter().find(|entered| entered.phase >= MigrationPhase::Reserved);
         let is_slow = started.is_some_and(|started| now_ms >= started.at_ms + TURN_MS);
 
         (self.is_drain && MigrationTrigger::of(other) == MigrationTrigger::User)
@@ -104,12 +107,15 @@ fn scopes_of(migration: &Migration) -> [LimitScope<'_>; 3] {
 }
 
 /// The nodes and node pairs whose concurrent migration limits a migration group counts against.
-pub(crate) fn limit_scopes<'a>(members: impl IntoIterator<Item = &'a Migration>) -> BTreeSet<LimitScope<'a>> {
+pub(crate) fn limit_scopes<'a>(
+    members: impl IntoIterator<Item = &'a Migration>,
+) -> BTreeSet<LimitScope<'a>> {
     members.into_iter().flat_map(scopes_of).collect()
 }
 
-/// The number of migration groups in progress that a lane waits for, by node and pair of nodes. A committed
-/// migration with a lost target node doesn't count, because the target may never come back to finish it.
+/// The number of migration groups in progress that a lane waits for, by node and pair of nodes. A
+/// committed migration with a lost target node doesn't count, because the target may never come
+/// back to finish it.
 pub(crate) fn in_progress<'a>(
     state: &'a State,
     lane: Lane<'_>,
@@ -132,19 +138,27 @@ pub(crate) fn in_progress<'a>(
     count
 }
 
-/// Whether a migration group is queued, its target nodes are schedulable, and all its nodes and node pairs
-/// are below their limits of concurrent migrations.
-pub(crate) fn can_start(state: &State, members: &[Migration], limit: impl Fn(LimitScope<'_>) -> u32) -> bool {
+/// Whether a migration group is queued, its target nodes are schedulable, and all its nodes and
+/// node pairs are below their limits of concurrent migrations.
+pub(crate) fn can_start(
+    state: &State,
+    members: &[Migration],
+    limit: impl Fn(LimitScope<'_>) -> u32,
+) -> bool {
     let Some(first) = members.first() else { return false };
     let busy = in_progress(state, Lane::of(first), state.clock_ms());
-    let has_capacity = |scope: LimitScope<'_>| busy.get(&scope).copied().unwrap_or(0) < limit(scope);
+    let has_capacity =
+        |scope: LimitScope<'_>| busy.get(&scope).copied().unwrap_or(0) < limit(scope);
     let open = |node: &NodeName| state.node(node).is_some_and(|node| node.is_schedulable());
     members.iter().all(|m| m.phase == MigrationPhase::Requested && open(&m.target))
         && limit_scopes(members).into_iter().all(has_capacity)
 }
 
 /// Whether a migration group whose pre-copy doesn't converge may be forced to freeze.
-pub(crate) fn may_be_forced<'a>(state: &State, members: impl IntoIterator<Item = &'a Migration>) -> bool {
+pub(crate) fn may_be_forced<'a>(
+    state: &State,
+    members: impl IntoIterator<Item = &'a Migration>,
+) -> bool {
     let forcible = |params: &MigrationParams| match params.on_timeout {
         OnTimeout::Cancel => false,
         OnTimeout::Force | OnTimeout::PostCopy => true,
@@ -163,7 +177,8 @@ fn is_copying(state: &State, migration: &Migration) -> bool {
         && state.is_ready(&migration.source)
 }
 
-/// Maximum number of attempts by a drain to migrate a task. Each attempt may freeze the task briefly.
+/// Maximum number of attempts by a drain to migrate a task. Each attempt may freeze the task
+/// briefly.
 const DRAIN_ATTEMPTS_MAX: usize = 3;
 
 /// Returns a refusal if the current drain has used up its attempts to migrate the task.
@@ -176,9 +191,11 @@ pub(crate) fn drain_retries_exhausted(state: &State, task: &Task) -> Option<Refu
         m.phase == MigrationPhase::Aborted
             && m.history.first().is_some_and(|begun| begun.at_ms >= node.draining_since_ms)
     };
-    let failed: Vec<&Migration> = state.migrations().values().filter(by_drain).filter(failed).collect();
+    let failed: Vec<&Migration> =
+        state.migrations().values().filter(by_drain).filter(failed).collect();
     let last = failed.last().filter(|_| failed.len() >= DRAIN_ATTEMPTS_MAX)?;
-    let failure = last.failure.as_deref().unwrap_or_default().lines().next().unwrap_or_default().to_owned();
+    let failure =
+        last.failure.as_deref().unwrap_or_default().lines().next().unwrap_or_default().to_owned();
     Some(Refusal::DrainRetriesExhausted {
         task: task.id.clone(),
         node: node.name.clone(),

@@ -1,12 +1,15 @@
-//! The outcome of a command: the reply for the caller, and the list of changed objects for watchers.
+//! The outcome of a command: the reply for the caller, and the list of changed objects for
+//! watchers.
 
-use crate::refusal::Refusal;
+use std::collections::BTreeSet;
+use std::fmt;
+
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::secret::SecretId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::fmt;
+
+use crate::refusal::Refusal;
 
 /// The result of applying an operation: its reply, or why it was refused.
 pub type OpResult = Result<Reply, Refusal>;
@@ -16,15 +19,16 @@ pub type OpResult = Result<Reply, Refusal>;
 pub struct Outcome {
     /// The reply to the caller. A refused command has changed nothing.
     pub result: OpResult,
-    /// The cluster objects (workloads, tasks, nodes and so on) that the command wrote or removed, in order
-    /// and without duplicates. One that is missing from the replicated state was removed.
+    /// The cluster objects (workloads, tasks, nodes and so on) that the command wrote or removed,
+    /// in order and without duplicates. One that is missing from the replicated state was removed.
     pub changes: Vec<Change>,
     /// The nodes whose assignments (what they must run and know) may have changed.
     pub affected: AffectedNodes,
 }
 
-/// The nodes whose assignments (what they must run and know) a Raft log entry may have changed. For all other
-/// nodes, only the assignment's generation and its lists of nodes to fetch container images from can differ.
+/// The nodes whose assignments (what they must run and know) a Raft log entry may have changed. For
+/// all other nodes, only the assignment's generation and its lists of nodes to fetch container
+/// images from can differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AffectedNodes {
     /// Whether every node's assignment may have changed.
@@ -133,8 +137,8 @@ pub struct BlockedTask {
     pub reason: String,
 }
 
-/// A cluster object, such as a workload or a node, that a command wrote or removed, or that a precondition
-/// refers to. Displayed as `KIND/NAME`.
+/// A cluster object, such as a workload or a node, that a command wrote or removed, or that a
+/// precondition refers to. Displayed as `KIND/NAME`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Change {
     Workload(WorkloadName),

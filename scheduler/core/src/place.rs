@@ -1,7 +1,7 @@
 //! Placement: which nodes can run a task, why the others are filtered out, and which node is best.
 //!
-//! [`Constraints::check`] is the single feasibility check, shared by placement, drains, balancing, validation
-//! and `clusterctl why`.
+//! [`Constraints::check`] is the single feasibility check, shared by placement, drains, balancing,
+//! validation and `clusterctl why`.
 
 pub(crate) mod checkpointing;
 mod constraints;
@@ -18,13 +18,26 @@ mod tally;
 mod transfer;
 pub mod waiting;
 
+use std::collections::BTreeSet;
+
 pub(crate) use constraints::{Constraints, SoftRuleScore, mebibytes};
 pub(crate) use deadline::TimeSlot;
 pub(crate) use draining::{
-    Departure, departure, idle_departure, is_crashing, stop_and_move, time_slots, to_drain, waits_for_budget,
+    Departure, departure, idle_departure, is_crashing, stop_and_move, time_slots, to_drain,
+    waits_for_budget,
 };
 pub use draining::{DrainMethod, DrainPlan, plan_drain};
-pub use migration::{FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets};
+use dray_model::floating_ip::FloatingIp;
+use dray_model::ids::{MigrationId, NodeName, TaskId};
+use dray_model::node::Capabilities;
+use dray_model::node_probe::NodeProbe;
+use dray_model::placement::{Affinity, CountedResources, TopologySpread};
+use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
+use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
+use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
+pub use migration::{
+    FeasibleMigration, MigrationRequest, can_migrate, check_migration, choose_targets,
+};
 pub(crate) use migration::{TargetSelection, check_migrations, migration_constraints};
 pub(crate) use migration::{check_allowed, check_preflight};
 pub(crate) use params::{best_tracking, checkpoint_params};
@@ -41,15 +54,6 @@ use crate::floating_ips;
 use crate::refusal::PlacementBlocker;
 use crate::state::{State, disk, effective_requests};
 use crate::volume_replication::VolumeGroup;
-use dray_model::floating_ip::FloatingIp;
-use dray_model::ids::{MigrationId, NodeName, TaskId};
-use dray_model::node::Capabilities;
-use dray_model::node_probe::NodeProbe;
-use dray_model::placement::{Affinity, CountedResources, TopologySpread};
-use dray_model::resources::{CpuMillis, MemoryBytes, ResourceAmounts};
-use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadSpec};
-use dray_model::{Liveness, Migration, MigrationPhase, Node, Task, VolumeId};
-use std::collections::BTreeSet;
 
 /// The requirements that a node must meet to run one task.
 #[derive(Debug, Clone)]
@@ -58,8 +62,8 @@ pub struct TaskRequirements {
     pub amounts: ResourceAmounts,
     /// Labels that the node must have.
     pub selector: Labels,
-    /// What the node needs to restore the task's processes. Set if the task arrives by live migration or is
-    /// restored from a checkpoint.
+    /// What the node needs to restore the task's processes. Set if the task arrives by live
+    /// migration or is restored from a checkpoint.
     pub restore: Option<RestoreRequirements>,
     /// The node that the task is migrating from.
     pub source_node: Option<NodeName>,
@@ -73,7 +77,8 @@ pub struct TaskRequirements {
     pub pinned: Option<PinnedNode>,
     /// Host directories that the node must offer.
     pub host_paths: Vec<String>,
-    /// Whether the task has an ingress or egress network policy, which requires a firewall on the node.
+    /// Whether the task has an ingress or egress network policy, which requires a firewall on the
+    /// node.
     pub firewall: bool,
     /// The task's floating IP, whose network the node must be on, or why the task can't get one.
     pub floating_ip: Result<Option<FloatingIp>, String>,
@@ -86,8 +91,8 @@ pub struct TaskRequirements {
     pub counted: CountedResources,
 }
 
-/// The only node where a task can start, because it holds the task's volumes or the task belongs to a daemon
-/// workload.
+/// The only node where a task can start, because it holds the task's volumes or the task belongs to
+/// a daemon workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PinnedNode {
     pub node: NodeName,
@@ -133,8 +138,8 @@ impl TaskRequirements {
         TaskRequirements { firewall, ..TaskRequirements::of_template(&spec.template) }
     }
 
-    /// Returns the node requirements for starting a specific task, from its container image or from a
-    /// checkpoint. A checkpoint includes the task's volumes.
+    /// Returns the node requirements for starting a specific task, from its container image or from
+    /// a checkpoint. A checkpoint includes the task's volumes.
     pub(crate) fn to_start(
         state: &State,
         task: &TaskId,
@@ -147,11 +152,12 @@ impl TaskRequirements {
         let pinned = daemon_node(state, task).or_else(with_volumes);
         let there = |name: &str| {
             // A checkpoint brings its own volumes, so existing ones don't count.
-            let mut there = state.volumes().of_slot(task).filter(|_| pinned.is_some() && restore.is_none());
+            let mut there =
+                state.volumes().of_slot(task).filter(|_| pinned.is_some() && restore.is_none());
             there.find(|volume| volume.id.name == name).map_or(0, |volume| volume.reserved_bytes)
         };
-        let amounts =
-            effective_requests(&spec.template).plus(disk(extra_volume_bytes(&spec.template, there)));
+        let amounts = effective_requests(&spec.template)
+            .plus(disk(extra_volume_bytes(&spec.template, there)));
         TaskRequirements {
             leftovers: leftovers(state, task),
             restore,
@@ -209,9 +215,9 @@ fn extra_volume_bytes(template: &Template, there: impl Fn(&str) -> u64) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-/// Returns the node that a task is pinned to by its volumes. If that node is lost, `onNodeLoss` may let the
-/// task start elsewhere without them. A task with replicated volumes never starts empty: it waits for a
-/// failover or for the node.
+/// Returns the node that a task is pinned to by its volumes. If that node is lost, `onNodeLoss` may
+/// let the task start elsewhere without them. A task with replicated volumes never starts empty: it
+/// waits for a failover or for the node.
 fn volume_node(state: &State, task: &TaskId, spec: &WorkloadSpec) -> Option<PinnedNode> {
     let volume = state.volumes().of_slot(task).next().filter(|_| spec.template.has_volumes())?;
     let is_lost = !state.is_ready(&volume.node);
@@ -243,8 +249,11 @@ fn feasible_with(
     free: ResourceAmounts,
 ) -> Result<(), PlacementBlocker> {
     match &needs.pinned {
-        // Taints and affinity don't keep a task from its volumes: it starts on their node and then migrates.
-        Some(pinned) => check_pinned_node(pinned, node).and_then(|()| check_node_features(needs, node))?,
+        // Taints and affinity don't keep a task from its volumes: it starts on their node and then
+        // migrates.
+        Some(pinned) => {
+            check_pinned_node(pinned, node).and_then(|()| check_node_features(needs, node))?
+        }
         None => check_schedulable(node).and_then(|()| check_node_matches(needs, node))?,
     }
     if let Some(restore) = &needs.restore {
@@ -257,9 +266,12 @@ fn feasible_with(
     check_capacity(needs.amounts.minus(disk(reserved_bytes)), free)
 }
 
-/// Checks that a node has the labels and features that a task needs, and no taint that the task doesn't
-/// tolerate.
-pub(crate) fn check_node_matches(needs: &TaskRequirements, node: &Node) -> Result<(), PlacementBlocker> {
+/// Checks that a node has the labels and features that a task needs, and no taint that the task
+/// doesn't tolerate.
+pub(crate) fn check_node_matches(
+    needs: &TaskRequirements,
+    node: &Node,
+) -> Result<(), PlacementBlocker> {
     check_node_features(needs, node)?;
     check_affinity(&needs.affinity, node)?;
     check_taints(&needs.tolerations, node)
@@ -270,7 +282,10 @@ pub(crate) fn check_affinity(affinity: &Affinity, node: &Node) -> Result<(), Pla
     unmet.map_or(Ok(()), |rule| Err(PlacementBlocker::Selector { selector: rule.to_string() }))
 }
 
-pub(crate) fn check_taints(tolerations: &BTreeSet<String>, node: &Node) -> Result<(), PlacementBlocker> {
+pub(crate) fn check_taints(
+    tolerations: &BTreeSet<String>,
+    node: &Node,
+) -> Result<(), PlacementBlocker> {
     let untolerated = node.taints.difference(tolerations).next();
     untolerated.map_or(Ok(()), |taint| Err(PlacementBlocker::Taint { taint: taint.clone() }))
 }
@@ -280,7 +295,8 @@ fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), Plac
     if needs.firewall && !node.info.capabilities.firewall {
         return Err(PlacementBlocker::NoFirewall);
     }
-    let floating_ip = needs.floating_ip.clone().map_err(|why| PlacementBlocker::NoFloatingIp { why })?;
+    let floating_ip =
+        needs.floating_ip.clone().map_err(|why| PlacementBlocker::NoFloatingIp { why })?;
     if let Some(FloatingIp { network, .. }) =
         floating_ip.filter(|ip| !node.info.capabilities.is_on(ip.network))
     {
@@ -289,19 +305,23 @@ fn check_node_features(needs: &TaskRequirements, node: &Node) -> Result<(), Plac
     check_host_paths(needs, &node.info.capabilities)
 }
 
-/// Checks that `node` is the task's pinned node and is ready. A pinned task starts there even if the node is
-/// cordoned. If the node is draining, the task migrates as soon as it runs, unless it is a daemon task.
+/// Checks that `node` is the task's pinned node and is ready. A pinned task starts there even if
+/// the node is cordoned. If the node is draining, the task migrates as soon as it runs, unless it
+/// is a daemon task.
 fn check_pinned_node(pinned: &PinnedNode, node: &Node) -> Result<(), PlacementBlocker> {
     match (pinned.node == node.name, node.liveness, pinned.volume.clone()) {
-        (true, Liveness::Ready, Some(_)) if node.outage.is_some() => Err(PlacementBlocker::Maintenance),
+        (true, Liveness::Ready, Some(_)) if node.outage.is_some() => {
+            Err(PlacementBlocker::Maintenance)
+        }
         (true, Liveness::Ready, _) => Ok(()),
         (true, Liveness::Lost, Some(volume)) => {
             Err(PlacementBlocker::VolumeLost { volume: volume.into(), node: node.name.clone() })
         }
         (true, Liveness::Lost, None) => Err(PlacementBlocker::Lost),
-        (false, _, Some(volume)) => {
-            Err(PlacementBlocker::VolumeOnOtherNode { volume: volume.into(), node: pinned.node.clone() })
-        }
+        (false, _, Some(volume)) => Err(PlacementBlocker::VolumeOnOtherNode {
+            volume: volume.into(),
+            node: pinned.node.clone(),
+        }),
         (false, _, None) => Err(PlacementBlocker::BoundToOtherNode { node: pinned.node.clone() }),
     }
 }
@@ -322,7 +342,10 @@ fn check_host_paths(needs: &TaskRequirements, node: &Capabilities) -> Result<(),
             return Err(PlacementBlocker::NotShared { path: path.clone() });
         };
         if source != target {
-            return Err(PlacementBlocker::OtherShare { path: path.clone(), expected: source.clone() });
+            return Err(PlacementBlocker::OtherShare {
+                path: path.clone(),
+                expected: source.clone(),
+            });
         }
     }
     Ok(())
@@ -341,14 +364,19 @@ fn check_schedulable(node: &Node) -> Result<(), PlacementBlocker> {
 
 pub(crate) fn check_selector(selector: &Labels, node: &Node) -> Result<(), PlacementBlocker> {
     let missing = selector.iter().find(|(key, value)| node.info.labels.get(*key) != Some(*value));
-    missing.map_or(Ok(()), |(key, value)| Err(PlacementBlocker::Label { label: format!("{key}={value}") }))
+    missing.map_or(Ok(()), |(key, value)| {
+        Err(PlacementBlocker::Label { label: format!("{key}={value}") })
+    })
 }
 
 /// Checks that the requested resources fit into the free resources.
 ///
 /// # Errors
 /// The first insufficient resource, with the requested and free amounts.
-pub(crate) fn check_capacity(needs: ResourceAmounts, free: ResourceAmounts) -> Result<(), PlacementBlocker> {
+pub(crate) fn check_capacity(
+    needs: ResourceAmounts,
+    free: ResourceAmounts,
+) -> Result<(), PlacementBlocker> {
     if needs.memory_bytes > free.memory_bytes {
         let needs = MemoryBytes(needs.memory_bytes);
         let free = MemoryBytes(free.memory_bytes);
@@ -372,12 +400,14 @@ pub(crate) fn check_capacity(needs: ResourceAmounts, free: ResourceAmounts) -> R
 }
 
 impl VolumeGroup<'_> {
-    /// Whether a node meets the placement constraints of the task that owns these volumes, such as labels,
-    /// taints, host paths and size.
+    /// Whether a node meets the placement constraints of the task that owns these volumes, such as
+    /// labels, taints, host paths and size.
     pub(crate) fn suits(&self, node: &Node) -> bool {
         let Some(spec) = self.spec() else { return true };
-        let needs =
-            TaskRequirements { floating_ip: Ok(self.floating_ip()), ..TaskRequirements::of_spec(spec) };
+        let needs = TaskRequirements {
+            floating_ip: Ok(self.floating_ip()),
+            ..TaskRequirements::of_spec(spec)
+        };
 
         check_node_matches(&needs, node).is_ok() && needs.amounts.fits(node.info.allocatable())
     }

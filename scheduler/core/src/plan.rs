@@ -1,8 +1,9 @@
-//! The reconciliation planner: computes the commands that bring the actual state closer to the desired state.
+//! The reconciliation planner: computes the commands that bring the actual state closer to the
+//! desired state.
 //!
-//! [`plan`] is pure. The leader proposes the steps to Raft in order and plans again once they are applied,
-//! until the plan is empty. The state machine's `apply` rejects a step that has become stale, which is
-//! harmless.
+//! [`plan`] is pure. The leader proposes the steps to Raft in order and plans again once they are
+//! applied, until the plan is empty. The state machine's `apply` rejects a step that has become
+//! stale, which is harmless.
 
 mod bases;
 mod checkpoints;
@@ -16,8 +17,12 @@ mod replicas;
 mod rollout;
 mod volume_replication;
 
-pub(crate) use placement::{by_priority, tasks_to_place};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use dray_model::ids::{MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::migration::TransferStatus;
+pub(crate) use placement::{by_priority, tasks_to_place};
 pub use queue::admissions_after;
 
 use crate::command::{Op, Preemption};
@@ -27,36 +32,34 @@ use crate::migration_group::LimitScope;
 use crate::place::ClusterSnapshot;
 use crate::place::room::Room;
 use crate::state::State;
-use dray_model::ids::{MigrationId, NodeName, TaskId, WorkloadName};
-use dray_model::migration::TransferStatus;
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
-/// Settings of the reconciliation planner: limits, and inputs that only the Raft leader has, such as measured
-/// load.
+/// Settings of the reconciliation planner: limits, and inputs that only the Raft leader has, such
+/// as measured load.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PlannerConfig {
     /// Maximum number of commands that one reconciliation pass may produce.
     pub steps_max: usize,
     /// Maximum number of concurrent migrations across all drains.
     pub drain_migrations_max: usize,
-    /// Maximum number of concurrent migrations per node, as source or target. Further migrations are queued.
+    /// Maximum number of concurrent migrations per node, as source or target. Further migrations
+    /// are queued.
     pub migrations_per_node: u32,
     /// Per-node overrides of `migrations_per_node`.
     pub node_migration_limits: BTreeMap<NodeName, u32>,
-    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If `None`,
-    /// only the per-node limits apply.
+    /// Maximum number of concurrent migrations between the same two nodes, in either direction. If
+    /// `None`, only the per-node limits apply.
     pub migrations_per_link: Option<u32>,
     /// How long a drain waits before retrying a task whose migration failed.
     pub retry_ms: u64,
-    /// Nodes whose heartbeats the leader is currently missing. A new task waits if its best node is one of
-    /// them.
+    /// Nodes whose heartbeats the leader is currently missing. A new task waits if its best node is
+    /// one of them.
     pub silent: BTreeSet<NodeName>,
     /// Measured node and task load, as of the load balancer's last run.
     pub loads: Arc<ClusterLoad>,
     /// The last reported progress of each running migration.
     pub transfers: BTreeMap<MigrationId, TransferStatus>,
-    /// How long a node may be lost before the volume replicas that it holds are recreated elsewhere.
+    /// How long a node may be lost before the volume replicas that it holds are recreated
+    /// elsewhere.
     pub rebuild_delay_ms: u64,
 }
 
@@ -83,8 +86,9 @@ impl PlannerConfig {
         match scope {
             LimitScope::Node(node) => {
                 let deadline = state.node(node).and_then(|node| node.drain_deadline);
-                let default =
-                    self.migrations_per_node.max(deadline.map_or(0, |_| drain::DEADLINE_MIGRATIONS.into()));
+                let default = self
+                    .migrations_per_node
+                    .max(deadline.map_or(0, |_| drain::DEADLINE_MIGRATIONS.into()));
                 self.node_migration_limits.get(node).copied().unwrap_or(default)
             }
             LimitScope::Link(..) => self.migrations_per_link.unwrap_or(u32::MAX),
@@ -92,15 +96,16 @@ impl PlannerConfig {
     }
 }
 
-/// The result of a reconciliation pass: an ordered list of commands to propose to Raft, each with its reason.
+/// The result of a reconciliation pass: an ordered list of commands to propose to Raft, each with
+/// its reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The planned commands, in the order in which they must be proposed to Raft.
     pub steps: Vec<PlanStep>,
     /// Tasks for which this reconciliation pass has already planned a command.
     tasks: BTreeSet<TaskId>,
-    /// Workloads whose rolling update this plan marks as failed. Their tasks get no further steps in this
-    /// plan, because a rollback changes the template that those steps would be based on.
+    /// Workloads whose rolling update this plan marks as failed. Their tasks get no further steps
+    /// in this plan, because a rollback changes the template that those steps would be based on.
     failed_updates: BTreeSet<WorkloadName>,
     steps_max: usize,
 }
@@ -119,8 +124,8 @@ impl Plan {
         self.steps.is_empty()
     }
 
-    /// Whether the plan has reached its step limit, which bounds planning time. Remaining work goes into the
-    /// next plan.
+    /// Whether the plan has reached its step limit, which bounds planning time. Remaining work goes
+    /// into the next plan.
     fn is_full(&self) -> bool {
         self.steps.len() >= self.steps_max
     }
@@ -154,8 +159,8 @@ impl Plan {
         }
     }
 
-    /// Adds a step for a task, unless the plan already has one for it: the first planning stage to decide
-    /// about a task wins.
+    /// Adds a step for a task, unless the plan already has one for it: the first planning stage to
+    /// decide about a task wins.
     fn push_for(&mut self, task: &TaskId, op: Op, reason: impl Into<String>) {
         if !self.failed_updates.contains(&task.workload) && self.tasks.insert(task.clone()) {
             self.push(op, reason);
@@ -163,8 +168,8 @@ impl Plan {
     }
 }
 
-/// Plans the next reconciliation steps. A plan has at most one step per task, so that its steps don't
-/// conflict.
+/// Plans the next reconciliation steps. A plan has at most one step per task, so that its steps
+/// don't conflict.
 pub fn plan(state: &State, now_ms: u64, config: &PlannerConfig) -> Plan {
     let mut plan = Plan { steps_max: config.steps_max, ..Plan::default() };
     deadlines::plan_timeouts(state, now_ms, config, &mut plan);

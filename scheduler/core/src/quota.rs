@@ -1,7 +1,8 @@
 //! Counts what a namespace's workloads request, and checks it against the namespace's quota.
 //!
-//! A workload counts with the most that it can come to request without another change by a user, through
-//! autoscaling, a rolling update or a rollback. So a change is refused at once, and the planner needs no checks.
+//! A workload counts with the most that it can come to request without another change by a user,
+//! through autoscaling, a rolling update or a rollback. So a change is refused at once, and the
+//! planner needs no checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,8 +15,8 @@ use dray_model::{DesiredState, Task, Volume, Workload};
 use crate::refusal::Refusal;
 use crate::state::{State, effective_requests};
 
-/// With the tasks that are still stopping, a namespace may have this many times its quota. So it can replace
-/// everything at once, but can't pile up tasks that ignore their stop signal.
+/// With the tasks that are still stopping, a namespace may have this many times its quota. So it
+/// can replace everything at once, but can't pile up tasks that ignore their stop signal.
 const WITH_STOPPING_FACTOR: u64 = 2;
 
 /// A sum that a quota can limit. Displayed as its field in the quota.
@@ -46,7 +47,9 @@ pub fn requested(state: &State, namespace: &str) -> ResourceAmounts {
 
 /// Returns what counts against each of a quota's limits, by the limit's field.
 pub fn used(state: &State, namespace: &str, quota: &Quota) -> BTreeMap<String, String> {
-    let entry = |(sum, _): (Sum<'_>, u64)| (sum.to_string(), sum.format(sum.of_namespace(state, namespace)));
+    let entry = |(sum, _): (Sum<'_>, u64)| {
+        (sum.to_string(), sum.format(sum.of_namespace(state, namespace)))
+    };
     limited_sums(quota).into_iter().map(entry).collect()
 }
 
@@ -65,14 +68,21 @@ pub(crate) fn check(before: &State, after: &State, namespace: &str) -> Result<()
     Ok(())
 }
 
-/// Whether a change lowers a limit that the quota counts, and that a running task may already exceed. The kernel
-/// can't take memory or processes back, so only a new task is sure to keep such a limit.
+/// Whether a change lowers a limit that the quota counts, and that a running task may already
+/// exceed. The kernel can't take memory or processes back, so only a new task is sure to keep such
+/// a limit.
 pub(crate) fn needs_new_tasks(state: &State, old: &Workload, new: &Template) -> bool {
     let Some(spec) = state.namespace_spec(old.name.namespace()) else { return false };
 
     let is_lowered = |resource: Resource| {
-        let limit = |container: &Container| resource.of(container.resources.limits).unwrap_or(u64::MAX);
-        old.spec.template.containers.iter().zip(&new.containers).any(|(old, new)| limit(new) < limit(old))
+        let limit =
+            |container: &Container| resource.of(container.resources.limits).unwrap_or(u64::MAX);
+        old.spec
+            .template
+            .containers
+            .iter()
+            .zip(&new.containers)
+            .any(|(old, new)| limit(new) < limit(old))
     };
     [Resource::Memory, Resource::Pids]
         .into_iter()
@@ -93,40 +103,52 @@ fn limited_sums(quota: &Quota) -> Vec<(Sum<'_>, u64)> {
 }
 
 impl Sum<'_> {
-    /// Finds a workload with additional containers that would use a resource without adding to this sum.
+    /// Finds a workload with additional containers that would use a resource without adding to this
+    /// sum.
     fn uncounted_problem(self, before: &State, after: &State, namespace: &str) -> Option<String> {
         let has_more = |new: &&Workload| {
             let uncounted = self.uncounted_containers(after, new);
-            let old = || before.workload(&new.name).map_or(0, |old| self.uncounted_containers(before, old));
+            let old = || {
+                before.workload(&new.name).map_or(0, |old| self.uncounted_containers(before, old))
+            };
             uncounted > 0 && uncounted > old()
         };
 
         let name = &after.workloads_in(namespace).find(has_more)?.name;
         Some(format!(
-            "every container of workload {name} needs {}; a container that is applied without gets the namespace's \
-             `defaultLimits`, if it has any",
+            "every container of workload {name} needs {}; a container that is applied without \
+             gets the namespace's `defaultLimits`, if it has any",
             self.requirement()
         ))
     }
 
-    fn excess_problem(self, before: &State, after: &State, namespace: &str, limit: u64) -> Option<String> {
+    fn excess_problem(
+        self,
+        before: &State,
+        after: &State,
+        namespace: &str,
+        limit: u64,
+    ) -> Option<String> {
         let rise_beyond = |limit: u64, measure: fn(Self, &State, &str) -> u64| {
             let new = measure(self, after, namespace);
             let old = (new > limit).then(|| measure(self, before, namespace))?;
-            (new > old)
-                .then(|| format!("{self} would rise from {} to {}", self.format(old), self.format(new)))
+            (new > old).then(|| {
+                format!("{self} would rise from {} to {}", self.format(old), self.format(new))
+            })
         };
 
         if let Some(rise) = rise_beyond(limit, Sum::of_namespace) {
             return Some(format!(
-                "{rise}, but the quota is {}; request less, or have an operator of the whole cluster raise the quota",
+                "{rise}, but the quota is {}; request less, or have an operator of the whole \
+                 cluster raise the quota",
                 self.format(limit)
             ));
         }
 
         let rise = rise_beyond(limit.saturating_mul(WITH_STOPPING_FACTOR), Sum::with_stopping)?;
         Some(format!(
-            "with the tasks that are stopping, {rise}, which is more than twice the quota; retry once they have stopped"
+            "with the tasks that are stopping, {rise}, which is more than twice the quota; retry \
+             once they have stopped"
         ))
     }
 
@@ -145,7 +167,8 @@ impl Sum<'_> {
     }
 
     fn of_namespace(self, state: &State, namespace: &str) -> u64 {
-        let workloads = state.workloads_in(namespace).map(|workload| self.of_workload(state, workload));
+        let workloads =
+            state.workloads_in(namespace).map(|workload| self.of_workload(state, workload));
         let mut total = workloads.fold(0, u64::saturating_add);
 
         // A volume counts in full while it exists, also if no workload asks for it, or for less.
@@ -158,23 +181,26 @@ impl Sum<'_> {
         total
     }
 
-    /// Each task counts with the largest of the workload's templates: the newest, those that still run, and the one
-    /// that a failed update would roll back to.
+    /// Each task counts with the largest of the workload's templates: the newest, those that still
+    /// run, and the one that a failed update would roll back to.
     fn of_workload(self, state: &State, workload: &Workload) -> u64 {
         let mut largest = self.of_task(&workload.spec.template);
         if let Sum::Disk = self {
             return largest.saturating_mul(workload.most_slots().into());
         }
 
-        let mut revisions: BTreeSet<u64> = live_tasks(state, workload).map(|task| task.revision).collect();
+        let mut revisions: BTreeSet<u64> =
+            live_tasks(state, workload).map(|task| task.revision).collect();
         revisions.extend(workload.rollout.and_then(|rollout| rollout.from));
-        for template in revisions.into_iter().filter_map(|revision| state.template(&workload.name, revision))
+        for template in
+            revisions.into_iter().filter_map(|revision| state.template(&workload.name, revision))
         {
             largest = largest.max(self.of_task(template));
         }
 
         // Lowering a job's parallelism stops no task.
-        let staying = live_tasks(state, workload).filter(|task| counts_slot(workload, task.id.slot));
+        let staying =
+            live_tasks(state, workload).filter(|task| counts_slot(workload, task.id.slot));
         largest.saturating_mul(concurrent_tasks(workload).max(staying.count() as u64))
     }
 
@@ -185,13 +211,16 @@ impl Sum<'_> {
             Sum::Requests(Resource::Pids) => effective_requests(template).pids,
             Sum::Limits(resource) => {
                 let limits = |is_init| {
-                    let containers = template.containers.iter().filter(move |one| one.is_init == is_init);
+                    let containers =
+                        template.containers.iter().filter(move |one| one.is_init == is_init);
                     containers.filter_map(|one| resource.of(one.resources.limits))
                 };
                 limits(true).fold(limits(false).sum(), u64::max)
             }
             Sum::Counted(name) => template.counted_resources.get(name).copied().unwrap_or(0),
-            Sum::Disk => template.volumes().map(|volume| volume.size.0).fold(0, u64::saturating_add),
+            Sum::Disk => {
+                template.volumes().map(|volume| volume.size.0).fold(0, u64::saturating_add)
+            }
         }
     }
 
@@ -204,7 +233,8 @@ impl Sum<'_> {
             }
             Sum::Limits(resource) => resource.of(resources.limits).is_none(),
         };
-        let of_task = |template: &Template| template.containers.iter().filter(is_uncounted).count() as u64;
+        let of_task =
+            |template: &Template| template.containers.iter().filter(is_uncounted).count() as u64;
 
         let wanted = concurrent_tasks(workload) * of_task(&workload.spec.template);
         wanted.max(sum_of_live_tasks(state, workload, of_task))
@@ -212,14 +242,18 @@ impl Sum<'_> {
 
     fn requirement(self) -> String {
         match self {
-            Sum::Requests(_) => format!("a {self} request or limit, such as `resources.requests.{self}`"),
+            Sum::Requests(_) => {
+                format!("a {self} request or limit, such as `resources.requests.{self}`")
+            }
             Sum::Limits(_) | Sum::Counted(_) | Sum::Disk => format!("`resources.{self}`"),
         }
     }
 
     fn format(self, amount: u64) -> String {
         match self {
-            Sum::Requests(Resource::Cpu) | Sum::Limits(Resource::Cpu) => CpuMillis(amount).to_string(),
+            Sum::Requests(Resource::Cpu) | Sum::Limits(Resource::Cpu) => {
+                CpuMillis(amount).to_string()
+            }
             Sum::Requests(Resource::Memory) | Sum::Limits(Resource::Memory) | Sum::Disk => {
                 MemoryBytes(amount).to_string()
             }
@@ -264,9 +298,13 @@ fn live_tasks<'a>(state: &'a State, workload: &'a Workload) -> impl Iterator<Ite
 }
 
 /// Sums a measure of the templates that a workload's tasks really run.
-fn sum_of_live_tasks(state: &State, workload: &Workload, measure: impl Fn(&Template) -> u64) -> u64 {
-    let templates =
-        live_tasks(state, workload).filter_map(|task| state.template(&workload.name, task.revision));
+fn sum_of_live_tasks(
+    state: &State,
+    workload: &Workload,
+    measure: impl Fn(&Template) -> u64,
+) -> u64 {
+    let templates = live_tasks(state, workload)
+        .filter_map(|task| state.template(&workload.name, task.revision));
     templates.map(|template| measure(template)).fold(0, u64::saturating_add)
 }
 
@@ -274,9 +312,11 @@ fn sum_of_live_tasks(state: &State, workload: &Workload, measure: impl Fn(&Templ
 fn counted_with_workload(state: &State, volume: &Volume) -> Option<u64> {
     let slot = &volume.id.task;
     // A restore from a checkpoint detaches the volume, and creates another.
-    let replaces =
-        |task: &Task| task.restore.is_some() && (task.desired != DesiredState::Run || state.is_vacant(task));
-    let owner = state.workload(&slot.workload).filter(|_| !state.task(slot).is_some_and(replaces))?;
+    let replaces = |task: &Task| {
+        task.restore.is_some() && (task.desired != DesiredState::Run || state.is_vacant(task))
+    };
+    let owner =
+        state.workload(&slot.workload).filter(|_| !state.task(slot).is_some_and(replaces))?;
     let mount = owner.spec.template.volumes().find(|mount| mount.name == volume.id.name)?;
     counts_slot(owner, slot.slot).then_some(mount.size.0)
 }
@@ -290,5 +330,8 @@ fn counts_slot(workload: &Workload, slot: u32) -> bool {
 }
 
 fn concurrent_tasks(workload: &Workload) -> u64 {
-    workload.most_slots().min(workload.spec.job.as_ref().map_or(u32::MAX, |job| job.parallelism)).into()
+    workload
+        .most_slots()
+        .min(workload.spec.job.as_ref().map_or(u32::MAX, |job| job.parallelism))
+        .into()
 }

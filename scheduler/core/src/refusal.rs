@@ -1,8 +1,6 @@
-//! Reasons why the Raft state machine refuses a command. `apply` decides them identically on every scheduler.
-//! Their messages are shown to users.
+//! Reasons why the Raft state machine refuses a command. `apply` decides them identically on every
+//! scheduler. Their messages are shown to users.
 
-use crate::membership::MembershipError;
-use crate::trust::TrustError;
 use dray_model::VolumeId;
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::limits::{CLUSTER_BYTES_MAX, COMMAND_BYTES_MAX};
@@ -14,27 +12,33 @@ use dray_model::task::TaskPhase;
 use dray_model::validate::Violation;
 use serde::{Deserialize, Serialize};
 
-/// The reason why the Raft state machine refused a command. A refused command doesn't change the cluster
-/// state.
+use crate::membership::MembershipError;
+use crate::trust::TrustError;
+
+/// The reason why the Raft state machine refused a command. A refused command doesn't change the
+/// cluster state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("workload {name} not found")]
     UnknownWorkload { name: WorkloadName },
-    /// Changes are blocked because the Raft log has lost entries, and no operator has resumed the cluster
-    /// yet.
+    /// Changes are blocked because the Raft log has lost entries, and no operator has resumed the
+    /// cluster yet.
     #[error(
-        "the cluster is on hold, because its state may be older than the nodes': changes are refused, but tasks keep \
-         running; run `clusterctl cluster resume` to see the difference"
+        "the cluster is on hold, because its state may be older than the nodes': changes are \
+         refused, but tasks keep running; run `clusterctl cluster resume` to see the difference"
     )]
     ClusterOnHold,
     #[error("there is nothing to resume: the cluster is not on hold, and accepts changes")]
     ClusterNotOnHold,
     #[error(
-        "no report from {nodes}, which may run tasks that the cluster doesn't know of; start their agents, or make sure \
-         that the machines are off and use --ignore-missing-nodes"
+        "no report from {nodes}, which may run tasks that the cluster doesn't know of; start \
+         their agents, or make sure that the machines are off and use --ignore-missing-nodes"
     )]
     NodesMissing { nodes: String },
-    #[error("a node has reported since these differences were shown; run `clusterctl cluster resume` again")]
+    #[error(
+        "a node has reported since these differences were shown; run `clusterctl cluster resume` \
+         again"
+    )]
     ReportsChanged,
     #[error(transparent)]
     Membership(MembershipError),
@@ -76,8 +80,8 @@ pub enum Refusal {
     #[error("{}", .violations.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     PolicyDenied { violations: Vec<Violation> },
     #[error(
-        "the cluster would store more than the fixed limit of {} MiB; delete objects, or make the specs of workloads with \
-         many tasks smaller (see `clusterctl get namespaces -o wide`)",
+        "the cluster would store more than the fixed limit of {} MiB; delete objects, or make the \
+         specs of workloads with many tasks smaller (see `clusterctl get namespaces -o wide`)",
         CLUSTER_BYTES_MAX >> 20
     )]
     ClusterFull,
@@ -89,7 +93,8 @@ pub enum Refusal {
     Invalid { violations: Vec<Violation> },
     /// The object was modified after the caller read it.
     #[error(
-        "{object} has been modified: its etag is {current:?}, not {given:?}; get the latest version and retry"
+        "{object} has been modified: its etag is {current:?}, not {given:?}; get the latest \
+         version and retry"
     )]
     EtagMismatch {
         /// The object's kind and name, such as `node/node-1`.
@@ -103,22 +108,23 @@ pub enum Refusal {
         /// Every refused step: its index in the transaction, counted from zero, and the reason.
         refusals: Vec<(usize, Refusal)>,
     },
-    /// A rollback is impossible: every earlier revision of the workload either failed or has the same
-    /// template as the current one.
+    /// A rollback is impossible: every earlier revision of the workload either failed or has the
+    /// same template as the current one.
     #[error(
-        "workload {name} has no earlier revision to roll back to: each one failed or equals the current one; see \
-         `clusterctl rollout history {name}`"
+        "workload {name} has no earlier revision to roll back to: each one failed or equals the \
+         current one; see `clusterctl rollout history {name}`"
     )]
     NothingToUndo { name: WorkloadName },
     /// The scheduler has already rolled back the workload's failed rolling update.
     #[error(
-        "the last update of workload {name} failed and was already rolled back to revision {to}; use \
-         `clusterctl rollout undo {name:#} --to REVISION` to roll back further"
+        "the last update of workload {name} failed and was already rolled back to revision {to}; \
+         use `clusterctl rollout undo {name:#} --to REVISION` to roll back further"
     )]
     AlreadyRolledBack { name: WorkloadName, to: u64 },
     /// The rollback target is the current revision, or is not in the revision history.
     #[error(
-        "can't roll back workload {name} to revision {to}: no such earlier revision; see `clusterctl rollout history {name}`"
+        "can't roll back workload {name} to revision {to}: no such earlier revision; see \
+         `clusterctl rollout history {name}`"
     )]
     NoSuchRevision { name: WorkloadName, to: u64 },
     #[error("workload {name} has no rolling update in progress")]
@@ -148,21 +154,24 @@ pub enum Refusal {
     NothingToPause { task: TaskId, phase: TaskPhase },
     #[error("task {task} is being stopped")]
     Stopping { task: TaskId },
-    #[error("task {task} can't be migrated: its workload is a daemon or sets `migration: {{mode: never}}`")]
+    #[error(
+        "task {task} can't be migrated: its workload is a daemon or sets `migration: {{mode: \
+         never}}`"
+    )]
     NotMigratable { task: TaskId },
     /// The node's periodic preflight check has found a blocker.
     #[error("task {task} can't be migrated: {blocker}")]
     Blocked { task: TaskId, blocker: String },
     /// A drain has used up its attempts to migrate the task.
     #[error(
-        "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl migrate {task:#}`, or run \
-         `clusterctl uncordon {node}` and drain again"
+        "gave up after {tries} failed migrations (last error: {failure}); retry with `clusterctl \
+         migrate {task:#}`, or run `clusterctl uncordon {node}` and drain again"
     )]
     DrainRetriesExhausted { task: TaskId, node: NodeName, tries: usize, failure: String },
     /// An automatic migration would violate the workload's disruption budget.
     #[error(
-        "automatic migration of task {task} would violate `disruptionBudget.maxUnavailable: {max_unavailable}`{}; use \
-         `clusterctl migrate` to migrate it anyway",
+        "automatic migration of task {task} would violate `disruptionBudget.maxUnavailable: \
+         {max_unavailable}`{}; use `clusterctl migrate` to migrate it anyway",
         if *missing == 0 { String::new() } else { format!(" (not ready now: {missing})") }
     )]
     DisruptionBudgetExceeded {
@@ -199,14 +208,18 @@ pub enum Refusal {
     WorkloadExists { name: WorkloadName },
     #[error("task {task} is {phase:?}; only a running task can be checkpointed")]
     NothingToCheckpoint { task: TaskId, phase: TaskPhase },
-    #[error("checkpoint {checkpoint} of task {task} is in progress; wait until it is ready, or delete it")]
+    #[error(
+        "checkpoint {checkpoint} of task {task} is in progress; wait until it is ready, or delete \
+         it"
+    )]
     BeingCheckpointed { task: TaskId, checkpoint: CheckpointName },
     /// The task's node is lost or has no working CRIU.
     #[error("can't checkpoint task {task} on {node}: {problem}")]
     CannotCheckpoint { task: TaskId, node: NodeName, problem: PlacementBlocker },
     /// The checkpoint that an incremental checkpoint builds on must belong to the same task.
     #[error(
-        "checkpoint {base} belongs to task {of}, so it can't be the base for a checkpoint of task {task}"
+        "checkpoint {base} belongs to task {of}, so it can't be the base for a checkpoint of task \
+         {task}"
     )]
     ForeignBase {
         base: CheckpointName,
@@ -216,13 +229,15 @@ pub enum Refusal {
     },
     /// The chain of incremental checkpoints is at its limit; a longer one couldn't be restored.
     #[error(
-        "checkpoint {base} is at the maximum chain length for incremental checkpoints; take a full checkpoint (omit --base)"
+        "checkpoint {base} is at the maximum chain length for incremental checkpoints; take a \
+         full checkpoint (omit --base)"
     )]
     ChainTooLong { base: CheckpointName },
     /// The checkpoint is still in progress or has failed.
     #[error("checkpoint {name} is not ready: {why}")]
     CheckpointNotReady { name: CheckpointName, why: String },
-    /// No ready node holds the file of the checkpoint, or of an earlier checkpoint that it builds on.
+    /// No ready node holds the file of the checkpoint, or of an earlier checkpoint that it builds
+    /// on.
     #[error("checkpoint {name} or one of its bases is not available on any ready node: {nodes}")]
     CheckpointUnavailable {
         name: CheckpointName,
@@ -231,7 +246,8 @@ pub enum Refusal {
     },
     /// The checkpoint's original task no longer exists, or its template has changed.
     #[error(
-        "can't restore checkpoint {name} into task {task}: {why}; or use `--as NAME` to restore it as a new workload"
+        "can't restore checkpoint {name} into task {task}: {why}; or use `--as NAME` to restore \
+         it as a new workload"
     )]
     CannotRestoreInPlace { name: CheckpointName, task: TaskId, why: String },
     #[error("image {reference} not found")]
@@ -261,17 +277,22 @@ pub enum Refusal {
         why: String,
     },
     /// A task may still write to the volume.
-    #[error("volume {id} is in use by task {task}; scale its workload down or delete the workload first")]
-    VolumeInUse { id: VolumeId, task: TaskId },
-    /// A volume can be attached only under the name of a task's volume, such as `db-0/data`, not under the
-    /// name of a detached volume.
     #[error(
-        "can't attach a volume as {id}; the target must be the name of a task's volume, such as db-0/data"
+        "volume {id} is in use by task {task}; scale its workload down or delete the workload \
+         first"
+    )]
+    VolumeInUse { id: VolumeId, task: TaskId },
+    /// A volume can be attached only under the name of a task's volume, such as `db-0/data`, not
+    /// under the name of a detached volume.
+    #[error(
+        "can't attach a volume as {id}; the target must be the name of a task's volume, such as \
+         db-0/data"
     )]
     InvalidAttachTarget { id: VolumeId },
     /// All volumes of a task must be on the same node.
     #[error(
-        "volume {id} is on {node}, but volume {other} of the same task is on {there}; run `clusterctl volume move {id:#} --to {there}` first"
+        "volume {id} is on {node}, but volume {other} of the same task is on {there}; run \
+         `clusterctl volume move {id:#} --to {there}` first"
     )]
     VolumesOnDifferentNodes {
         id: VolumeId,
@@ -282,13 +303,14 @@ pub enum Refusal {
     },
     /// A ready node can't be deleted without `--force`, because its machine may still be running.
     #[error(
-        "node {node} is still ready; stop its agent and wait until it is lost, or use `--force` if the machine is off"
+        "node {node} is still ready; stop its agent and wait until it is lost, or use `--force` \
+         if the machine is off"
     )]
     NodeReady { node: NodeName },
     /// Deleting the node would restart its tasks elsewhere, with empty volumes.
     #[error(
-        "tasks are waiting for node {node} to come back: {}; if its machine is off, run `clusterctl node off {node}` first; \
-         `--force` also abandons the data that has no replica",
+        "tasks are waiting for node {node} to come back: {}; if its machine is off, run \
+         `clusterctl node off {node}` first; `--force` also abandons the data that has no replica",
         tasks.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NodeHasTasks {
@@ -298,7 +320,8 @@ pub enum Refusal {
     },
     /// Deleting the node would make the data in its volumes unreachable.
     #[error(
-        "node {node} still has volumes: {}; migrate their tasks, delete the volumes, or use `--force` to abandon them",
+        "node {node} still has volumes: {}; migrate their tasks, delete the volumes, or use \
+         `--force` to abandon them",
         volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NodeHasVolumes { node: NodeName, volumes: Vec<VolumeId> },
@@ -319,7 +342,9 @@ pub enum Refusal {
 impl Refusal {
     /// Creates the refusal for one invalid field.
     pub(crate) fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Refusal {
-        Refusal::Invalid { violations: vec![Violation { field: field.into(), problem: problem.into() }] }
+        Refusal::Invalid {
+            violations: vec![Violation { field: field.into(), problem: problem.into() }],
+        }
     }
 
     /// Refuses a command if validation found any invalid fields.
@@ -352,7 +377,10 @@ pub enum PlacementBlocker {
     #[error("node runs {task}, whose files have the same device numbers")]
     DeviceNumbers { task: TaskId },
     /// A strict topology spread constraint requires the task to go to another domain.
-    #[error("node's {key} already has more of the workload's tasks than another {key} (`topologySpread`)")]
+    #[error(
+        "node's {key} already has more of the workload's tasks than another {key} \
+         (`topologySpread`)"
+    )]
     Skew {
         /// The node label that defines the topology domains.
         key: String,
@@ -404,9 +432,11 @@ pub enum PlacementBlocker {
     NoFloatingIp { why: String },
     #[error("node is not on the floating IP's network {network}")]
     NotOnNetwork { network: dray_model::Ipv4Net },
-    /// The task mounts a host path whose contents may differ between the migration's source and target nodes.
+    /// The task mounts a host path whose contents may differ between the migration's source and
+    /// target nodes.
     #[error(
-        "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` in the agents' configuration)"
+        "the task mounts host path {path}, which is not shared by both nodes (see `shared_paths` \
+         in the agents' configuration)"
     )]
     NotShared { path: String },
     #[error("shared path {path} is not mounted on the node")]
@@ -418,19 +448,23 @@ pub enum PlacementBlocker {
     VolumeOnOtherNode { volume: Box<VolumeId>, node: NodeName },
     #[error("node has no working CRIU")]
     NoCriu,
-    /// The target node's CRIU may not understand the CRIU images written by the source node's newer CRIU.
+    /// The target node's CRIU may not understand the CRIU images written by the source node's newer
+    /// CRIU.
     #[error("node's CRIU {has} is older than the source's {needs}")]
     OlderCriu { has: String, needs: String },
-    /// The target node lacks CPU features of the migration's source node, which the application may have
-    /// detected at startup.
+    /// The target node lacks CPU features of the migration's source node, which the application may
+    /// have detected at startup.
     #[error("node lacks CPU features of the source: {lacks}")]
     CpuFeatures {
         /// The first few CPU features that the node lacks, separated by commas.
         lacks: String,
     },
-    /// Pre-copy migration was requested, but the source and target nodes share no dirty page tracking
-    /// mechanism.
-    #[error("node and source have no dirty page tracking method in common, which `mode: precopy` requires")]
+    /// Pre-copy migration was requested, but the source and target nodes share no dirty page
+    /// tracking mechanism.
+    #[error(
+        "node and source have no dirty page tracking method in common, which `mode: precopy` \
+         requires"
+    )]
     NoDirtyTracking,
     #[error("insufficient cpu (needs {needs}, {free} free)")]
     Cpu { needs: CpuMillis, free: CpuMillis },
@@ -455,7 +489,9 @@ impl PlacementBlocker {
             PlacementBlocker::Memory { free, .. }
             | PlacementBlocker::Disk { free, .. }
             | PlacementBlocker::MemoryInUse { free, .. } => Some(free.0),
-            PlacementBlocker::Pids { free, .. } | PlacementBlocker::Counted { free, .. } => Some(*free),
+            PlacementBlocker::Pids { free, .. } | PlacementBlocker::Counted { free, .. } => {
+                Some(*free)
+            }
             _ => None,
         }
     }

@@ -1,11 +1,12 @@
 //! The replicated cluster state, and the indexes derived from it.
 //!
-//! Only [`crate::apply()`] modifies the state. Every write goes through a method that keeps the indexes
-//! consistent and records the change for watchers. A Raft snapshot contains only the [`StateTables`]; the
-//! indexes are rebuilt on load.
+//! Only [`crate::apply()`] modifies the state. Every write goes through a method that keeps the
+//! indexes consistent and records the change for watchers. A Raft snapshot contains only the
+//! [`StateTables`]; the indexes are rebuilt on load.
 //!
-//! Cloning a [`State`] takes constant time: every table and index that grows with the cluster is a persistent
-//! collection (`imbl`), which shares its tree nodes with its clones and copies them on write.
+//! Cloning a [`State`] takes constant time: every table and index that grows with the cluster is a
+//! persistent collection (`imbl`), which shares its tree nodes with its clones and copies them on
+//! write.
 
 mod addresses;
 mod claims;
@@ -30,32 +31,13 @@ mod usage;
 mod volumes;
 mod write;
 
-pub use addresses::AddressPool;
-pub(crate) use claims::{Claim, tls_settings};
-pub use epochs::{EpochGrant, EpochGrants};
-pub use events::EventLog;
-pub use footprints::Footprint;
-pub use hosts::IngressHost;
-pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
-pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
-pub(crate) use migrations::DRAIN_REASON_PREFIX;
-pub use migrations::{
-    FINISHED_MIGRATIONS_KEPT, FREEZE_BUCKETS_MS, MigrationResult, MigrationTotals, MigrationTrigger,
-    Migrations, USER_REASON,
-};
-pub(crate) use requests::AppliedRequest;
-pub use requests::{REQUESTS_KEPT, ReplyCache};
-pub use usage::{NodeAllocation, Reservation};
-pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
-pub use volumes::Volumes;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
 
-use crate::membership::Members;
-use crate::outcome::{AffectedNodes, Change};
-use crate::refusal::Refusal;
-use crate::trust::Trust;
-use crate::version::ClusterVersion;
-use crate::witness::WitnessSets;
+pub use addresses::AddressPool;
 use claims::ClaimIndex;
+pub(crate) use claims::{Claim, tls_settings};
 use dray_model::address::ClusterCidr;
 use dray_model::balancer::BalancerSettings;
 use dray_model::ids::{CheckpointName, GroupId, MigrationId, NodeName, TaskId, WorkloadName};
@@ -66,16 +48,38 @@ use dray_model::resources::ResourceAmounts;
 use dray_model::secret::Secret;
 use dray_model::spec::{Template, WorkloadKind};
 use dray_model::workload::WorkloadSettings;
-use dray_model::{Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload};
+use dray_model::{
+    Checkpoint, Liveness, Migration, Node, Task, TaskPhase, Volume, VolumeId, Workload,
+};
+pub use epochs::{EpochGrant, EpochGrants};
+pub use events::EventLog;
+pub use footprints::Footprint;
 use footprints::Footprints;
+pub use hosts::IngressHost;
+pub use identity::{ClusterHold, ClusterIdentity, HeldNode};
 use imbl::{OrdMap, OrdSet};
 use keepers::KeeperIndex;
+pub use keepers::{CHECKPOINT_COPIES, IMAGE_COPIES};
+pub(crate) use migrations::DRAIN_REASON_PREFIX;
+pub use migrations::{
+    FINISHED_MIGRATIONS_KEPT, FREEZE_BUCKETS_MS, MigrationResult, MigrationTotals,
+    MigrationTrigger, Migrations, USER_REASON,
+};
 use progress::ReconcileIndex;
+pub(crate) use requests::AppliedRequest;
+pub use requests::{REQUESTS_KEPT, ReplyCache};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
-use std::sync::Arc;
 use usage::AllocationIndex;
+pub use usage::{NodeAllocation, Reservation};
+pub(crate) use usage::{ResourceClaim, disk, effective_requests, has_stopped};
+pub use volumes::Volumes;
+
+use crate::membership::Members;
+use crate::outcome::{AffectedNodes, Change};
+use crate::refusal::Refusal;
+use crate::trust::Trust;
+use crate::version::ClusterVersion;
+use crate::witness::WitnessSets;
 
 /// The persistent part of the cluster state, which is stored in a Raft snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -88,8 +92,8 @@ pub struct StateTables {
     pub(crate) trust: Trust,
     pub(crate) addresses: AddressPool,
     pub(crate) workloads: OrdMap<WorkloadName, Arc<Workload>>,
-    /// Each workload's task templates by revision: the current one, those that tasks still run, and the
-    /// revision history. Container images are pinned by digest.
+    /// Each workload's task templates by revision: the current one, those that tasks still run, and
+    /// the revision history. Container images are pinned by digest.
     pub(crate) templates: OrdMap<WorkloadName, BTreeMap<u64, Arc<Template>>>,
     pub(crate) tasks: OrdMap<TaskId, Arc<Task>>,
     pub(crate) grants: EpochGrants,
@@ -105,7 +109,8 @@ pub struct StateTables {
     pub(crate) maintenance: Option<Arc<Maintenance>>,
     pub(crate) volumes: Volumes,
     pub(crate) service_addresses: AddressPool,
-    /// The floating IPs that tasks gave up most recently, oldest first. DNS may still point at them.
+    /// The floating IPs that tasks gave up most recently, oldest first. DNS may still point at
+    /// them.
     pub(crate) released_floating_ips: Arc<Vec<(Ipv4Addr, TaskId)>>,
     /// Secrets of all kinds (including configs), keyed by `KIND/NAME`.
     pub(crate) secrets: OrdMap<String, Secret>,
@@ -207,7 +212,8 @@ impl State {
         self.tables.applied
     }
 
-    /// Returns the cluster version: the version of the rules by which all schedulers apply Raft commands.
+    /// Returns the cluster version: the version of the rules by which all schedulers apply Raft
+    /// commands.
     pub fn cluster_version(&self) -> ClusterVersion {
         self.tables.level
     }
@@ -232,20 +238,20 @@ impl State {
         self.claimants(&Claim::Affinity)
     }
 
-    /// Returns the witness nodes, which a node agent asks before it renews its own tasks' leases while there
-    /// is no Raft leader.
+    /// Returns the witness nodes, which a node agent asks before it renews its own tasks' leases
+    /// while there is no Raft leader.
     pub fn witnesses(&self) -> &WitnessSets {
         &self.tables.witness_sets
     }
 
-    /// Returns the state machine's clock: the latest timestamp that a leader put on any applied Raft command,
-    /// in Unix milliseconds. Never decreases.
+    /// Returns the state machine's clock: the latest timestamp that a leader put on any applied
+    /// Raft command, in Unix milliseconds. Never decreases.
     pub fn clock_ms(&self) -> u64 {
         self.tables.clock_ms
     }
 
-    /// Returns the cluster's ID and Raft log history, including whether changes are on hold because the log
-    /// has lost entries.
+    /// Returns the cluster's ID and Raft log history, including whether changes are on hold because
+    /// the log has lost entries.
     pub fn identity(&self) -> &ClusterIdentity {
         &self.tables.identity
     }
@@ -320,7 +326,10 @@ impl State {
     }
 
     /// Returns a workload's tasks, ordered by slot (replica ordinal).
-    pub fn tasks_of(&self, name: &WorkloadName) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
+    pub fn tasks_of(
+        &self,
+        name: &WorkloadName,
+    ) -> impl DoubleEndedIterator<Item = &Task> + use<'_> {
         self.tables.tasks.range(TaskId::all_of(name)).map(|(_, task)| task.as_ref())
     }
 
@@ -331,8 +340,12 @@ impl State {
     }
 
     /// Returns the tasks whose migration to a node is neither committed nor aborted yet.
-    pub(crate) fn incoming_tasks<'a>(&'a self, node: &'a NodeName) -> impl Iterator<Item = &'a Task> {
-        let incoming = self.migrations().values().filter(move |m| m.is_undecided() && m.target == *node);
+    pub(crate) fn incoming_tasks<'a>(
+        &'a self,
+        node: &'a NodeName,
+    ) -> impl Iterator<Item = &'a Task> {
+        let incoming =
+            self.migrations().values().filter(move |m| m.is_undecided() && m.target == *node);
         incoming.filter_map(|migration| self.task(&migration.task))
     }
 
@@ -342,16 +355,16 @@ impl State {
         tasks.filter_map(|task| Some((task, task.restore.as_ref()?)))
     }
 
-    /// Whether the task has a migration that is neither committed nor aborted yet, and so may still change
-    /// which node owns the task.
+    /// Whether the task has a migration that is neither committed nor aborted yet, and so may still
+    /// change which node owns the task.
     pub fn is_fenced(&self, task: &Task) -> bool {
         task.migration.and_then(|id| self.migration(id)).is_some_and(Migration::is_undecided)
     }
 
-    /// Whether no node has the right to run the task, so that it can be placed. That is the case if the task
-    /// was never placed, its node reported it stopped, or its node is lost and its lease has expired. It is
-    /// never the case while the task's migration is neither committed nor aborted, because the target node
-    /// may be about to own it.
+    /// Whether no node has the right to run the task, so that it can be placed. That is the case if
+    /// the task was never placed, its node reported it stopped, or its node is lost and its lease
+    /// has expired. It is never the case while the task's migration is neither committed nor
+    /// aborted, because the target node may be about to own it.
     pub fn is_vacant(&self, task: &Task) -> bool {
         let Some(owner) = &task.node else { return true };
         let has_ended = task.observed.phase == TaskPhase::Stopped;
@@ -375,7 +388,8 @@ impl State {
         task.observed.is_ready() && self.node_of(task).is_some_and(Node::is_reachable)
     }
 
-    /// Whether a task has exited permanently. Its container won't be restarted, even if its node is lost.
+    /// Whether a task has exited permanently. Its container won't be restarted, even if its node is
+    /// lost.
     pub fn has_exited(&self, task: &Task) -> bool {
         task.observed.phase == TaskPhase::Exited && task.restore.is_none()
     }
@@ -383,26 +397,31 @@ impl State {
     /// Whether a task has exited permanently at its workload's current revision.
     pub fn is_done(&self, task: &Task) -> bool {
         self.has_exited(task)
-            && self.workload(&task.id.workload).is_some_and(|workload| workload.revision == task.revision)
+            && self
+                .workload(&task.id.workload)
+                .is_some_and(|workload| workload.revision == task.revision)
     }
 
     /// Whether a task belongs to a daemon workload and is therefore pinned to its node.
     pub fn is_daemon_task(&self, task: &Task) -> bool {
-        self.workload(&task.id.workload).is_some_and(|workload| workload.spec.kind == WorkloadKind::Daemon)
+        self.workload(&task.id.workload)
+            .is_some_and(|workload| workload.spec.kind == WorkloadKind::Daemon)
     }
 
-    /// Whether the task's workload wants a task with this slot (replica ordinal), meaning that it isn't
-    /// surplus.
+    /// Whether the task's workload wants a task with this slot (replica ordinal), meaning that it
+    /// isn't surplus.
     pub(crate) fn is_wanted(&self, slot: &TaskId) -> bool {
         self.workload(&slot.workload).is_some_and(|workload| workload.wants(slot.slot))
     }
 
-    /// Whether a task is pending: its workload wants it to run, but no node has the right to run it yet.
+    /// Whether a task is pending: its workload wants it to run, but no node has the right to run it
+    /// yet.
     pub fn is_waiting(&self, task: &Task) -> bool {
         self.is_wanted(&task.id) && self.is_vacant(task) && !self.is_done(task)
     }
 
-    /// Whether a deleted node's record can be removed: the node is lost and no migration still depends on it.
+    /// Whether a deleted node's record can be removed: the node is lost and no migration still
+    /// depends on it.
     pub(crate) fn is_removable(&self, node: &Node) -> bool {
         let open = |m: &Migration| match m.is_undecided() {
             true => m.source == node.name || m.target == node.name,
@@ -412,8 +431,8 @@ impl State {
         node.deleting && node.liveness == Liveness::Lost && !self.migrations().values().any(open)
     }
 
-    /// Returns each task's fencing epoch (a token that changes whenever a node gets the right to run the
-    /// task) and node loss policy.
+    /// Returns each task's fencing epoch (a token that changes whenever a node gets the right to
+    /// run the task) and node loss policy.
     pub fn epoch_grants(&self) -> &EpochGrants {
         &self.tables.grants
     }
@@ -480,12 +499,14 @@ impl State {
         self.tables.migrations.records.get(&id)
     }
 
-    /// Returns the members of a migration group (migrations that commit or abort together), ordered by ID.
+    /// Returns the members of a migration group (migrations that commit or abort together), ordered
+    /// by ID.
     pub fn group(&self, group: GroupId) -> impl Iterator<Item = &Migration> {
         self.migrations().values().filter(move |migration| migration.group == Some(group))
     }
 
-    /// Whether a migration's source has already cleaned up, although the target hasn't resumed the task yet.
+    /// Whether a migration's source has already cleaned up, although the target hasn't resumed the
+    /// task yet.
     pub fn is_cleaned(&self, id: MigrationId) -> bool {
         self.tables.migrations.cleaned.contains(&id)
     }
@@ -518,8 +539,8 @@ impl State {
         self.volume(id).ok_or_else(|| Refusal::UnknownVolume { id: id.clone() })
     }
 
-    /// Returns the volumes that migrate with a task: all volumes under the task's name, if its template
-    /// declares any.
+    /// Returns the volumes that migrate with a task: all volumes under the task's name, if its
+    /// template declares any.
     pub(crate) fn carried_volumes(&self, id: &TaskId) -> impl Iterator<Item = &Volume> + use<'_> {
         self.tables.carried_volumes(id)
     }
@@ -529,8 +550,9 @@ impl State {
         self.node(node).is_some_and(Node::is_ready)
     }
 
-    /// Returns the task that uses a volume: the task that the volume is named after, as long as its workload
-    /// wants that task or a node may still run it. A pending task counts too, because it relies on the data.
+    /// Returns the task that uses a volume: the task that the volume is named after, as long as its
+    /// workload wants that task or a node may still run it. A pending task counts too, because it
+    /// relies on the data.
     pub fn user_of_volume<'v>(&self, volume: &'v Volume) -> Option<&'v TaskId> {
         let slot = &volume.id.task;
         let wanted = self.is_wanted(slot);
@@ -538,13 +560,14 @@ impl State {
         Some(slot).filter(|_| !volume.id.is_detached() && (wanted || runs()))
     }
 
-    /// Returns the nodes designated to store a checkpoint for redundancy, whether or not their tasks need it.
+    /// Returns the nodes designated to store a checkpoint for redundancy, whether or not their
+    /// tasks need it.
     pub(crate) fn checkpoint_keepers(&self, checkpoint: &CheckpointName) -> &[NodeName] {
         self.keepers.of_checkpoint(checkpoint)
     }
 
-    /// Returns the nodes designated to store a container image for redundancy, whether or not their tasks
-    /// need it.
+    /// Returns the nodes designated to store a container image for redundancy, whether or not their
+    /// tasks need it.
     pub(crate) fn image_keepers(&self, image: &Image) -> &[NodeName] {
         self.keepers.of_image(&image.reference)
     }
@@ -560,12 +583,15 @@ impl State {
     }
 
     /// Returns a workload's pending tasks.
-    pub(crate) fn waiting_of<'a>(&'a self, workload: &'a Workload) -> impl Iterator<Item = &'a Task> {
+    pub(crate) fn waiting_of<'a>(
+        &'a self,
+        workload: &'a Workload,
+    ) -> impl Iterator<Item = &'a Task> {
         self.desired_tasks_of(workload).filter(|task| self.is_vacant(task) && !self.is_done(task))
     }
 
-    /// Returns the tasks that a workload wants to keep, excluding surplus tasks such as those left by a
-    /// scale-down.
+    /// Returns the tasks that a workload wants to keep, excluding surplus tasks such as those left
+    /// by a scale-down.
     pub(crate) fn desired_tasks_of<'a>(
         &'a self,
         workload: &'a Workload,

@@ -1,14 +1,16 @@
 //! Builders for small test clusters.
 
+use std::net::{Ipv4Addr, SocketAddr};
+
+use dray_model::node::{Capabilities, NodeInfo};
+use dray_model::resources::ResourceAmounts;
+use dray_model::spec::Labels;
+
 use crate::apply::apply;
 use crate::command::{Command, Op};
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::node::{Capabilities, NodeInfo};
-use dray_model::resources::ResourceAmounts;
-use dray_model::spec::Labels;
-use std::net::{Ipv4Addr, SocketAddr};
 
 /// Returns the node info that the agent of `node-<n>` registers with.
 pub(crate) fn node_info(number: u8, memory_mib: u64) -> NodeInfo {
@@ -39,8 +41,8 @@ pub(crate) fn run(state: &mut State, op: Op) -> Result<Reply, Refusal> {
     apply(state, index, &Command::new(now_ms, op)).result
 }
 
-/// Creates a cluster of nodes `node-1` to `node-<n>` with 1 GiB of memory each. All of them are witness
-/// nodes.
+/// Creates a cluster of nodes `node-1` to `node-<n>` with 1 GiB of memory each. All of them are
+/// witness nodes.
 pub(crate) fn cluster(nodes: u8) -> State {
     let mut state = State::new("10.88.0.0/16".parse().unwrap());
     for number in 1..=nodes {

@@ -1,5 +1,5 @@
-//! Which machines the cluster trusts, and with what. A certificate says who a node is; these records say whether it
-//! may connect, and what it may claim about itself.
+//! Which machines the cluster trusts, and with what. A certificate says who a node is; these
+//! records say whether it may connect, and what it may claim about itself.
 //!
 //! ```text
 //! join token --join--> idle --connects--> enrolled --node is deleted--> idle
@@ -7,6 +7,9 @@
 //! ```
 //!
 //! Only an enrolled node, which `get nodes` shows, outlives its certificate.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use dray_model::NodeName;
 use dray_model::node::NodeInfo;
@@ -16,8 +19,6 @@ use dray_model::secret::{SealedValue, SecretId};
 use dray_model::spec::Labels;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
 
 /// The longest lifetime of a node's certificate, and so how long a revocation is remembered.
 pub const CERTIFICATE_LIFETIME_MAX_MS: u64 = 30 * 24 * 3_600_000;
@@ -47,8 +48,8 @@ pub struct Enrollment {
     pub machine: Option<Machine>,
     /// What the node has last claimed.
     pub claims: Option<Claims>,
-    /// When the node joined, if it has yet to connect, or when it was deleted. The record outlives the certificate,
-    /// or the node could claim anything.
+    /// When the node joined, if it has yet to connect, or when it was deleted. The record outlives
+    /// the certificate, or the node could claim anything.
     pub idle_since_ms: Option<u64>,
 }
 
@@ -135,7 +136,8 @@ pub enum TrustChange {
     Revoke {
         node: NodeName,
     },
-    /// Deletes all join tokens. Has no effect unless `key` is encrypted with the key in use, and no rotation is in progress.
+    /// Deletes all join tokens. Has no effect unless `key` is encrypted with the key in use, and no
+    /// rotation is in progress.
     StartRotation {
         key: SealedValue,
     },
@@ -154,28 +156,38 @@ pub enum TrustChange {
 /// Why a machine is refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TrustError {
-    #[error("the cluster has {JOIN_TOKENS_MAX} join tokens; delete some with `clusterctl join-token delete`")]
+    #[error(
+        "the cluster has {JOIN_TOKENS_MAX} join tokens; delete some with `clusterctl join-token \
+         delete`"
+    )]
     TooManyTokens,
     #[error(
-        "the join token has expired, was deleted, or is for another cluster; create one with `clusterctl join-token \
-         create`"
+        "the join token has expired, was deleted, or is for another cluster; create one with \
+         `clusterctl join-token create`"
     )]
     UnknownToken,
-    #[error("{node} has already used the join token; create another one with `clusterctl join-token create`")]
+    #[error(
+        "{node} has already used the join token; create another one with `clusterctl join-token \
+         create`"
+    )]
     TokenUsed { node: NodeName },
     #[error("the join token admits only node {node}; add `--name {node}`")]
     OtherName { node: NodeName },
     #[error("another machine runs as node {node}; choose another name with --name")]
     NameInUse { node: NodeName },
     #[error(
-        "the cluster already has a node {node}; if this machine is to replace it, add `--name {node}` to `node add` or \
-         `join-token create`, and otherwise choose another name"
+        "the cluster already has a node {node}; if this machine is to replace it, add `--name \
+         {node}` to `node add` or `join-token create`, and otherwise choose another name"
     )]
     NameKnown { node: NodeName },
-    #[error("the key of {node} was revoked; add the machine again with `clusterctl node add --name {node}`")]
+    #[error(
+        "the key of {node} was revoked; add the machine again with `clusterctl node add --name \
+         {node}`"
+    )]
     Revoked { node: NodeName },
     #[error(
-        "{node} claims {claims}, which no admin has allowed; if that is right, run `clusterctl node approve {node}`"
+        "{node} claims {claims}, which no admin has allowed; if that is right, run `clusterctl \
+         node approve {node}`"
     )]
     NotApproved { node: NodeName, claims: String },
     #[error("what {node} claims has changed; run `clusterctl node approve {node}` again")]
@@ -197,7 +209,8 @@ impl Trust {
     pub fn plan_claim(&self, node: &NodeName, key: &str, info: &NodeInfo) -> Option<TrustChange> {
         let claims = Claims::of(info);
         let is_same = self.nodes.get(node).is_some_and(|one| one.claims.as_ref() == Some(&claims));
-        let change = || TrustChange::Claim { node: node.clone(), key: key.into(), claims: claims.into() };
+        let change =
+            || TrustChange::Claim { node: node.clone(), key: key.into(), claims: claims.into() };
         (!is_same || !self.is_enrolled(node, key)).then(change)
     }
 
@@ -212,7 +225,8 @@ impl Trust {
         current.filter_map(|(node, one)| Some((node, one.unapproved()?)))
     }
 
-    /// Returns `info` with the allowed labels and at most the allowed capacity. Refuses other addresses.
+    /// Returns `info` with the allowed labels and at most the allowed capacity. Refuses other
+    /// addresses.
     pub(crate) fn limit(&self, node: &NodeName, info: &NodeInfo) -> Result<NodeInfo, TrustError> {
         let mut info = info.clone();
         let Some(Enrollment { labels, machine: Some(allowed), .. }) = self.nodes.get(node) else {
@@ -296,12 +310,17 @@ impl Machine {
         };
         let amounts = [
             (own.cpu_millis, most.cpu_millis, format!("{} CPU", CpuMillis(own.cpu_millis))),
-            (own.memory_bytes, most.memory_bytes, format!("{} memory", MemoryBytes(own.memory_bytes))),
+            (
+                own.memory_bytes,
+                most.memory_bytes,
+                format!("{} memory", MemoryBytes(own.memory_bytes)),
+            ),
             (own.pids, most.pids, format!("{} processes", own.pids)),
             (own.disk_bytes, most.disk_bytes, format!("{disk} disk")),
         ];
         let most_of = |name| allowed.counted.get(name).copied().unwrap_or(0);
-        let counted = self.counted.iter().map(|(name, own)| (*own, most_of(name), format!("{own} {name}")));
+        let counted =
+            self.counted.iter().map(|(name, own)| (*own, most_of(name), format!("{own} {name}")));
         let exceeds = |(own, most, _): &(u64, u64, String)| *own > most.saturating_add(most / 20);
         amounts.into_iter().chain(counted).filter(exceeds).map(|(_, _, text)| text).collect()
     }

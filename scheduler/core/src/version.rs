@@ -1,18 +1,19 @@
 //! The cluster version, which selects the rules that a cluster follows during a rolling upgrade.
 //!
-//! Every scheduler applies every log entry and must reach the same state, regardless of its release. So the
-//! meaning of an entry depends only on the cluster version in the replicated state. The leader raises the
-//! version with a log entry once all schedulers and agents support the next one. From then on, older
-//! schedulers and agents are refused.
+//! Every scheduler applies every log entry and must reach the same state, regardless of its
+//! release. So the meaning of an entry depends only on the cluster version in the replicated state.
+//! The leader raises the version with a log entry once all schedulers and agents support the next
+//! one. From then on, older schedulers and agents are refused.
 //!
-//! Until Dray 1.0 there is only one cluster version, and formats change freely. [`ClusterVersion::TEST_NEXT`] keeps
-//! the mechanism tested.
+//! Until Dray 1.0 there is only one cluster version, and formats change freely.
+//! [`ClusterVersion::TEST_NEXT`] keeps the mechanism tested.
 
-use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The cluster version: the version of the rules by which all schedulers apply Raft log entries. A higher
-/// version includes everything in lower ones.
+use serde::{Deserialize, Serialize};
+
+/// The cluster version: the version of the rules by which all schedulers apply Raft log entries. A
+/// higher version includes everything in lower ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterVersion(u32);

@@ -1,8 +1,9 @@
 //! Read-only queries about consistency groups of volumes and their replicas. The planner makes the
 //! replication decisions, and `apply` changes the state.
 //!
-//! The volumes of a slot (a task name such as `db-0`) form one group, as do volumes that were detached
-//! together. A group is snapshotted atomically, replicated to one node, and failed over or moved as a whole.
+//! The volumes of a slot (a task name such as `db-0`) form one group, as do volumes that were
+//! detached together. A group is snapshotted atomically, replicated to one node, and failed over or
+//! moved as a whole.
 //!
 //! ```text
 //! no replica -> being created -> complete, lagging <-> in sync (no task writes) -> becomes the primary (drain, move)
@@ -10,18 +11,20 @@
 //!                    '------------------'  new node chosen: the old replica is kept until the new one is complete
 //! ```
 
-use crate::floating_ips;
-use crate::state::State;
+use std::time::Duration;
+
 use dray_model::floating_ip::FloatingIp;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::replication::ReplicationPolicy;
 use dray_model::spec::{WorkloadKind, WorkloadSpec};
 use dray_model::{Liveness, Node, TaskPhase, Volume, VolumeReplica};
 use humantime::format_duration;
-use std::time::Duration;
 
-/// A consistency group: volumes that are replicated, failed over and moved together. It is never empty, and
-/// all its volumes are on one node.
+use crate::floating_ips;
+use crate::state::State;
+
+/// A consistency group: volumes that are replicated, failed over and moved together. It is never
+/// empty, and all its volumes are on one node.
 #[derive(Debug, Clone)]
 pub struct VolumeGroup<'a> {
     state: &'a State,
@@ -55,8 +58,8 @@ pub enum FailoverBlocker {
 }
 
 impl<'a> VolumeGroup<'a> {
-    /// The volume group (the volumes that are replicated and moved together) of `volume`, which must exist in
-    /// `state`.
+    /// The volume group (the volumes that are replicated and moved together) of `volume`, which
+    /// must exist in `state`.
     pub fn of(state: &'a State, volume: &'a Volume) -> VolumeGroup<'a> {
         let is_member =
             |other: &&Volume| other.id.number() == volume.id.number() && other.node == volume.node;
@@ -75,7 +78,10 @@ impl<'a> VolumeGroup<'a> {
     }
 
     /// The volume groups whose primary copy is on `node`.
-    pub fn on_node(state: &'a State, node: &NodeName) -> impl Iterator<Item = VolumeGroup<'a>> + use<'a> {
+    pub fn on_node(
+        state: &'a State,
+        node: &NodeName,
+    ) -> impl Iterator<Item = VolumeGroup<'a>> + use<'a> {
         VolumeGroup::among(state, state.volumes().on_node(node))
     }
 
@@ -98,8 +104,8 @@ impl<'a> VolumeGroup<'a> {
         self.volumes[0]
     }
 
-    /// Clones the volume group's records, so that the caller can modify the cluster state without borrowing
-    /// it.
+    /// Clones the volume group's records, so that the caller can modify the cluster state without
+    /// borrowing it.
     pub(crate) fn to_vec(&self) -> Vec<Volume> {
         self.volumes().cloned().collect()
     }
@@ -117,27 +123,30 @@ impl<'a> VolumeGroup<'a> {
         self.volumes().any(|volume| volume.replicas().next().is_some())
     }
 
-    /// Finds a complete replica of the volume group: one node has copies of all its volumes from the same
-    /// point in time. Returns the first volume's copy.
+    /// Finds a complete replica of the volume group: one node has copies of all its volumes from
+    /// the same point in time. Returns the first volume's copy.
     pub fn complete_replica(&self) -> Option<&'a VolumeReplica> {
         let is_complete = |replica: &&VolumeReplica| {
-            replica.at_ms.is_some() && self.volumes().all(|volume| counterpart(volume, replica).is_some())
+            replica.at_ms.is_some()
+                && self.volumes().all(|volume| counterpart(volume, replica).is_some())
         };
         self.first().replicas().find(is_complete)
     }
 
-    /// Whether every volume in the volume group has a replica, on the same node, that lacks no writes.
+    /// Whether every volume in the volume group has a replica, on the same node, that lacks no
+    /// writes.
     pub fn is_in_sync(&self) -> bool {
         let in_sync = |volume: &Volume| volume.replica.as_ref().is_some_and(|copy| copy.in_sync);
         self.replica_node().is_some() && self.volumes().all(in_sync)
     }
 
-    /// Whether no task can currently write to the volume group, so that its data stays unchanged until a task
-    /// is placed again.
+    /// Whether no task can currently write to the volume group, so that its data stays unchanged
+    /// until a task is placed again.
     pub fn is_idle(&self) -> bool {
         let state = self.state;
         let slot = &self.first().id.task;
-        let is_carried = !self.first().id.is_detached() && state.carried_volumes(slot).next().is_some();
+        let is_carried =
+            !self.first().id.is_detached() && state.carried_volumes(slot).next().is_some();
         state.task(slot).filter(|_| is_carried).is_none_or(|task| {
             let has_stopped = task.observed.phase == TaskPhase::Stopped || state.has_exited(task);
             (task.node.is_none() || has_stopped) && !state.is_fenced(task)
@@ -152,7 +161,10 @@ impl<'a> VolumeGroup<'a> {
     /// The spec of the workload that uses this volume group.
     pub(crate) fn spec(&self) -> Option<&'a WorkloadSpec> {
         let id = &self.first().id;
-        self.state.workload(&id.task.workload).filter(|_| !id.is_detached()).map(|workload| &workload.spec)
+        self.state
+            .workload(&id.task.workload)
+            .filter(|_| !id.is_detached())
+            .map(|workload| &workload.spec)
     }
 
     /// The task that the volumes are named after.
@@ -177,44 +189,53 @@ impl<'a> VolumeGroup<'a> {
         self.volumes().find_map(|volume| volume.destination.as_ref())
     }
 
-    /// Whether the volume group has to leave its node, because of a drain or a user's request. A drain
-    /// doesn't move a daemon workload's volumes, nor those whose task is stopped for a maintenance.
+    /// Whether the volume group has to leave its node, because of a drain or a user's request. A
+    /// drain doesn't move a daemon workload's volumes, nor those whose task is stopped for a
+    /// maintenance.
     pub fn must_leave(&self) -> bool {
-        let is_parked = |node: &Node| node.outage.is_some() && self.state.is_wanted(&self.first().id.task);
-        let is_drained =
-            self.state.node(&self.first().node).is_some_and(|node| node.draining && !is_parked(node));
+        let is_parked =
+            |node: &Node| node.outage.is_some() && self.state.is_wanted(&self.first().id.task);
+        let is_drained = self
+            .state
+            .node(&self.first().node)
+            .is_some_and(|node| node.draining && !is_parked(node));
         let is_daemon = self.spec().is_some_and(|spec| spec.kind == WorkloadKind::Daemon);
         (is_drained && !is_daemon) || self.destination().is_some()
     }
 
-    /// The additional disk capacity that a node needs to hold a replica of this volume group, beyond the
-    /// volume replicas it already holds.
+    /// The additional disk capacity that a node needs to hold a replica of this volume group,
+    /// beyond the volume replicas it already holds.
     pub(crate) fn bytes_needed_on(&self, node: &NodeName) -> u64 {
-        let missing = self.volumes().filter(|volume| volume.reserving_nodes().all(|other| other != node));
+        let missing =
+            self.volumes().filter(|volume| volume.reserving_nodes().all(|other| other != node));
         missing.map(|volume| volume.reserved_bytes).fold(0, u64::saturating_add)
     }
 
-    /// Whether a node has the disk capacity for a replica of this volume group. False even for the node that
-    /// already holds the replica, if the volumes have outgrown its disk.
+    /// Whether a node has the disk capacity for a replica of this volume group. False even for the
+    /// node that already holds the replica, if the volumes have outgrown its disk.
     pub(crate) fn fits(&self, node: &Node) -> bool {
-        let needed = self.state.used(&node.name).disk_bytes.saturating_add(self.bytes_needed_on(&node.name));
+        let needed =
+            self.state.used(&node.name).disk_bytes.saturating_add(self.bytes_needed_on(&node.name));
         needed <= node.info.allocatable().disk_bytes
     }
 
     /// Whether this volume group may be moved to `node`.
     pub(crate) fn may_move_to(&self, node: &Node) -> bool {
-        let is_wanted = self.destination().map_or_else(|| self.suits(node), |wanted| *wanted == node.name);
+        let is_wanted =
+            self.destination().map_or_else(|| self.suits(node), |wanted| *wanted == node.name);
         is_wanted && node.is_schedulable() && node.name != self.first().node && self.fits(node)
     }
 
-    /// The replication lag: the period of writes that a volume replica lacks, assuming that the task wrote to
-    /// the primary until `until_ms`.
+    /// The replication lag: the period of writes that a volume replica lacks, assuming that the
+    /// task wrote to the primary until `until_ms`.
     pub fn lag(replica: &VolumeReplica, until_ms: u64) -> Duration {
-        let lag_ms = if replica.in_sync { 0 } else { until_ms.saturating_sub(replica.at_ms.unwrap_or(0)) };
+        let lag_ms =
+            if replica.in_sync { 0 } else { until_ms.saturating_sub(replica.at_ms.unwrap_or(0)) };
         Duration::from_secs(lag_ms.div_ceil(1000))
     }
 
-    /// The lag that decides about a failover. It stops growing when the task's lease on a lost node ends.
+    /// The lag that decides about a failover. It stops growing when the task's lease on a lost node
+    /// ends.
     pub fn current_lag(&self, replica: &VolumeReplica, now_ms: u64) -> Duration {
         Self::lag(replica, self.last_write_ms().unwrap_or(now_ms).min(now_ms))
     }
@@ -234,11 +255,12 @@ impl<'a> VolumeGroup<'a> {
         self.state.epoch_grants().lease_ms(&self.first().id.task)
     }
 
-    /// Returns the volume replica that this volume group's task can fail over to automatically, or the reason
-    /// why there is none.
+    /// Returns the volume replica that this volume group's task can fail over to automatically, or
+    /// the reason why there is none.
     pub fn failover(&self) -> Result<&'a VolumeReplica, FailoverBlocker> {
-        let ended_ms =
-            self.last_write_ms().ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
+        let ended_ms = self
+            .last_write_ms()
+            .ok_or_else(|| FailoverBlocker::PrimaryReady(self.first().node.clone()))?;
         let replica = self.complete_replica().ok_or(FailoverBlocker::NoCompleteReplica)?;
         let node = replica.node.clone();
         if !self.state.is_ready(&node) {
@@ -261,15 +283,18 @@ impl<'a> VolumeGroup<'a> {
     }
 }
 
-/// A volume's replica that is on the same node and from the same point in time as `other`, a replica of
-/// another volume in its group.
-pub(crate) fn counterpart<'v>(volume: &'v Volume, other: &VolumeReplica) -> Option<&'v VolumeReplica> {
+/// A volume's replica that is on the same node and from the same point in time as `other`, a
+/// replica of another volume in its group.
+pub(crate) fn counterpart<'v>(
+    volume: &'v Volume,
+    other: &VolumeReplica,
+) -> Option<&'v VolumeReplica> {
     volume.replicas().find(|replica| replica.node == other.node && replica.at_ms == other.at_ms)
 }
 
 impl State {
-    /// Whether a task whose volumes are on a lost node can fail over, because another node has a recent
-    /// replica of all of them.
+    /// Whether a task whose volumes are on a lost node can fail over, because another node has a
+    /// recent replica of all of them.
     pub(crate) fn can_fail_over(&self, slot: &TaskId) -> bool {
         VolumeGroup::of_slot(self, slot).is_some_and(|group| group.failover().is_ok())
     }

@@ -1,28 +1,31 @@
-//! Witness nodes, which a node agent queries before it renews its own tasks' leases while there is no Raft
-//! leader.
+//! Witness nodes, which a node agent queries before it renews its own tasks' leases while there is
+//! no Raft leader.
 //!
-//! An agent that has lost contact with the leader asks other nodes whether they have too, before its lease
-//! expires (see [`crate::liveness`] for the safety argument). Asking all nodes would cost O(n²) messages in a
-//! large cluster, so each node asks only a **witness set** of up to [`WITNESS_COUNT`] nodes.
+//! An agent that has lost contact with the leader asks other nodes whether they have too, before
+//! its lease expires (see [`crate::liveness`] for the safety argument). Asking all nodes would cost
+//! O(n²) messages in a large cluster, so each node asks only a **witness set** of up to
+//! [`WITNESS_COUNT`] nodes.
 //!
-//! The witness set changes when a member is lost or deleted, or when nodes join. A node may use an older set
-//! until it has acknowledged a newer one, so older sets are kept until all nodes have done so.
+//! The witness set changes when a member is lost or deleted, or when nodes join. A node may use an
+//! older set until it has acknowledged a newer one, so older sets are kept until all nodes have
+//! done so.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use dray_model::ids::NodeName;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Number of witness nodes (the nodes that an agent queries when it can't reach the Raft leader), if the
-/// cluster has that many. Large enough that a majority of witnesses fails only if a large part of the cluster
-/// does.
+/// Number of witness nodes (the nodes that an agent queries when it can't reach the Raft leader),
+/// if the cluster has that many. Large enough that a majority of witnesses fails only if a large
+/// part of the cluster does.
 pub const WITNESS_COUNT: usize = 15;
 
-/// Maximum number of superseded sets of witness nodes kept for agents that may still use them. No new set is
-/// chosen while this limit is reached.
+/// Maximum number of superseded sets of witness nodes kept for agents that may still use them. No
+/// new set is chosen while this limit is reached.
 const OLD_WITNESS_SETS_MAX: usize = 8;
 
-/// The current set of witness nodes (which an agent queries when it can't reach the Raft leader), and older
-/// sets that some agent may still use.
+/// The current set of witness nodes (which an agent queries when it can't reach the Raft leader),
+/// and older sets that some agent may still use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WitnessSets {
@@ -41,14 +44,14 @@ impl WitnessSets {
         self.by_entry.keys().next_back().copied().unwrap_or_default()
     }
 
-    /// Whether a node is currently a witness: one of those that an agent queries when it can't reach the Raft
-    /// leader.
+    /// Whether a node is currently a witness: one of those that an agent queries when it can't
+    /// reach the Raft leader.
     pub fn contains(&self, node: &NodeName) -> bool {
         self.by_entry.values().next_back().is_some_and(|members| members.contains(node))
     }
 
-    /// The sets of witness nodes that an agent may be using, if the last assignment that it acknowledged is
-    /// from Raft log index `generation`.
+    /// The sets of witness nodes that an agent may be using, if the last assignment that it
+    /// acknowledged is from Raft log index `generation`.
     pub fn known_at(&self, generation: u64) -> impl Iterator<Item = &BTreeSet<NodeName>> {
         let first = self.by_entry.range(..=generation).next_back().map_or(0, |(since, _)| *since);
         self.by_entry.range(first..).map(|(_, members)| members)

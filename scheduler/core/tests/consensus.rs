@@ -2,6 +2,9 @@
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
 use dray_model::ids::NodeName;
 use dray_scheduler_core::consensus::{
     Effects, FatalError, LeadershipLost, RaftConfig, Recovered, StartError, SubmitError, Ticket,
@@ -9,8 +12,6 @@ use dray_scheduler_core::consensus::{
 use dray_scheduler_core::membership::MembershipChange;
 use dray_scheduler_core::{ClusterVersion, Command, Op, RaftReplica, Reply, codec};
 use prost_raft::Message as _;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 /// The simulated disk of one voter.
 #[derive(Default, Clone)]
@@ -98,7 +99,10 @@ fn register(number: u8) -> Command {
         },
     });
     let name = format!("node-{number}").parse().unwrap();
-    Command::new(1, Op::RegisterNode { name, info: Box::new(serde_json::from_value(about).unwrap()) })
+    Command::new(
+        1,
+        Op::RegisterNode { name, info: Box::new(serde_json::from_value(about).unwrap()) },
+    )
 }
 
 impl TestCluster {
@@ -159,12 +163,14 @@ impl TestCluster {
                         let result = answer.result.map(|done| done.result.unwrap());
                         self.responses.insert((*id, answer.ticket), result);
                     }
-                    self.reads.extend(effects.reads.iter().map(|read| ((*id, read.ticket), read.index)));
+                    self.reads
+                        .extend(effects.reads.iter().map(|read| ((*id, read.ticket), read.index)));
                 }
             }
             while let Some((from, message)) = wire.pop_front() {
                 idle = false;
-                let lost = self.partitioned.contains(&from) || self.partitioned.contains(&message.to);
+                let lost =
+                    self.partitioned.contains(&from) || self.partitioned.contains(&message.to);
                 if !lost {
                     let _ = self.at(message.to).step(&message.bytes);
                 }
@@ -223,7 +229,10 @@ impl TestCluster {
     }
 
     fn states(&self) -> BTreeSet<Vec<u8>> {
-        self.replicas.values().map(|replica| codec::encode_state(replica.state()).unwrap()).collect()
+        self.replicas
+            .values()
+            .map(|replica| codec::encode_state(replica.state()).unwrap())
+            .collect()
     }
 }
 
@@ -300,8 +309,11 @@ fn few_large_entries_are_compacted() {
     let mut trio = TestCluster::with(|id| RaftConfig { snapshot_every: 1000, ..config(id) });
     let leader = trio.leader();
     for _ in 0..3 {
-        let op =
-            Op::RecordEvent { object: "node/a".into(), reason: "Large".into(), message: "x".repeat(6 << 20) };
+        let op = Op::RecordEvent {
+            object: "node/a".into(),
+            reason: "Large".into(),
+            message: "x".repeat(6 << 20),
+        };
         trio.at(leader).propose(&Command::new(1, op)).unwrap();
         trio.settle().unwrap();
     }
@@ -371,7 +383,10 @@ fn newer_entry_needs_upgrade_and_stops_old_scheduler() {
         trio.settle().err()
     });
     let message = stopped.unwrap().to_string();
-    assert!(message.contains("is at version 2, but it supports only versions up to 1"), "{message}");
+    assert!(
+        message.contains("is at version 2, but it supports only versions up to 1"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -390,7 +405,8 @@ fn divergence_is_detected_between_snapshots() {
     // Corrupt the snapshot, as a bug or faulty memory would.
     let stored = trio.disks.get_mut(&follower).unwrap().snapshot.as_mut().unwrap();
     let mut snapshot = raft::prelude::Snapshot::decode(stored.as_slice()).unwrap();
-    let json = String::from_utf8(zstd::decode_all(&snapshot.data.split_off(1)[..]).unwrap()).unwrap();
+    let json =
+        String::from_utf8(zstd::decode_all(&snapshot.data.split_off(1)[..]).unwrap()).unwrap();
     let corrupt = json.replacen(r#""cordoned":false"#, r#""cordoned":true"#, 1);
     snapshot.data.extend(zstd::encode_all(corrupt.as_bytes(), 1).unwrap());
     *stored = snapshot.encode_to_vec().into();
@@ -413,8 +429,8 @@ fn wiped_voter_cannot_join_again() {
     assert!(trio.replicas.values().all(|replica| !replica.is_active_leader()));
 }
 
-/// Both log histories have the same Raft terms. With 1 new entry the restored log is shorter, with 10 it is
-/// longer, and with 40 it has a snapshot.
+/// Both log histories have the same Raft terms. With 1 new entry the restored log is shorter, with
+/// 10 it is longer, and with 40 it has a snapshot.
 #[test]
 fn intact_voter_rejects_restored_fork() {
     for written_since in [1, 10, 40] {

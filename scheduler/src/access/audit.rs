@@ -1,13 +1,9 @@
 //! This scheduler's audit log: one file of JSON lines per day, such as `audit/2026-12-28.jsonl`.
 //!
-//! Only age removes entries, so nobody can push one out. A daily quota per user protects the disk instead. Entries
-//! aren't synced: they survive a crash of the scheduler, but a power loss can take the last seconds.
+//! Only age removes entries, so nobody can push one out. A daily quota per user protects the disk
+//! instead. Entries aren't synced: they survive a crash of the scheduler, but a power loss can take
+//! the last seconds.
 
-use dray_api::json::rfc3339;
-use dray_proto::time::{WireTime, from_us};
-use dray_proto::v1 as wire;
-use futures::stream::{BoxStream, StreamExt};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -15,11 +11,18 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
+
+use dray_api::json::rfc3339;
+use dray_proto::time::{WireTime, from_us};
+use dray_proto::v1 as wire;
+use futures::stream::{BoxStream, StreamExt};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Number of files that are kept. Counting files instead of comparing dates makes a wrong clock harmless.
+/// Number of files that are kept. Counting files instead of comparing dates makes a wrong clock
+/// harmless.
 const DAYS_KEPT: usize = 90;
 /// How much one user may add to a day's file: about 150,000 calls.
 const USER_BYTES_PER_DAY: usize = 32 << 20;
@@ -75,7 +78,8 @@ pub enum Quota {
 #[derive(Debug, thiserror::Error)]
 pub enum AppendError {
     #[error(
-        "user {0} has made too many calls on this scheduler today; its audit log takes more at 00:00 UTC"
+        "user {0} has made too many calls on this scheduler today; its audit log takes more at \
+         00:00 UTC"
     )]
     Quota(String),
     #[error("failed to write the audit log: {0}")]
@@ -119,9 +123,11 @@ impl AuditLog {
         let dir = self.dir.clone();
         let (sender, entries) = mpsc::channel(64);
         tokio::task::spawn_blocking(move || {
-            if let Err(error) = dir.scan(&request, |entry| sender.blocking_send(Ok(entry)).is_ok()) {
-                let _ = sender
-                    .blocking_send(Err(Status::internal(format!("failed to read the audit log: {error}"))));
+            if let Err(error) = dir.scan(&request, |entry| sender.blocking_send(Ok(entry)).is_ok())
+            {
+                let _ = sender.blocking_send(Err(Status::internal(format!(
+                    "failed to read the audit log: {error}"
+                ))));
             }
         });
         ReceiverStream::new(entries).boxed()
@@ -212,13 +218,19 @@ impl Directory {
 /// Iterates over a file's entries and their sizes. Skips what a failed write has left.
 fn entries(path: &Path) -> io::Result<impl Iterator<Item = io::Result<(Entry, usize)>> + use<>> {
     let parse = |line: Vec<u8>| Some((serde_json::from_slice(&line).ok()?, line.len() + 1));
-    Ok(BufReader::new(File::open(path)?).split(b'\n').filter_map(move |line| line.map(parse).transpose()))
+    Ok(BufReader::new(File::open(path)?)
+        .split(b'\n')
+        .filter_map(move |line| line.map(parse).transpose()))
 }
 
 impl From<Entry> for wire::AuditEntry {
-    fn from(Entry { at, scheduler, user, token, address, call, objects, detail, error }: Entry) -> Self {
-        let since = humantime::parse_rfc3339(&at).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
-        let at = from_us(since.and_then(|since| since.as_micros().try_into().ok()).unwrap_or_default());
+    fn from(
+        Entry { at, scheduler, user, token, address, call, objects, detail, error }: Entry,
+    ) -> Self {
+        let since =
+            humantime::parse_rfc3339(&at).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let at =
+            from_us(since.and_then(|since| since.as_micros().try_into().ok()).unwrap_or_default());
         wire::AuditEntry { at, scheduler, user, token, address, call, objects, detail, error }
     }
 }
@@ -239,7 +251,8 @@ mod tests {
     }
 
     fn users(log: &Writer, since_day: u64) -> Vec<String> {
-        let request = wire::ExportAuditLogRequest { since: from_us(since_day * DAY_US), user: String::new() };
+        let request =
+            wire::ExportAuditLogRequest { since: from_us(since_day * DAY_US), user: String::new() };
         let mut users = Vec::new();
         let take = |entry: wire::AuditEntry| {
             users.push(entry.user);
@@ -269,7 +282,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         append(&mut writer(dir.path()), "ann", 1, 1).unwrap();
         let mut log = writer(dir.path());
-        File::options().append(true).open(log.dir.path(DAY_US)).unwrap().write_all(b"{\"at\":").unwrap();
+        File::options()
+            .append(true)
+            .open(log.dir.path(DAY_US))
+            .unwrap()
+            .write_all(b"{\"at\":")
+            .unwrap();
         append(&mut log, "bob", 1, 1).unwrap();
         append(&mut log, "cid", 1, 40_000).unwrap();
         assert_eq!(users(&log, 0), ["ann", "bob", "cid"]);

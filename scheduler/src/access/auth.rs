@@ -1,5 +1,6 @@
-//! Who may call which service. A daemon's certificate identifies it, and an interceptor in front of each internal
-//! service rejects other callers before their message is read. [`user`] authenticates users.
+//! Who may call which service. A daemon's certificate identifies it, and an interceptor in front of
+//! each internal service rejects other callers before their message is read. [`user`] authenticates
+//! users.
 //!
 //! | service | users | nodes | schedulers |
 //! | --- | --- | --- | --- |

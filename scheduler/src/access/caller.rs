@@ -1,24 +1,26 @@
 //! The user behind one call: what the call may touch, whether it may go on, and its audit entries.
 //!
-//! A call is admitted on this scheduler's state, which may lag. [`Caller::confirm`] repeats the check after a read
-//! barrier. Every write waits for that, or has the log check that its user is unchanged. So nothing is changed by a call
-//! that starts after a revocation.
+//! A call is admitted on this scheduler's state, which may lag. [`Caller::confirm`] repeats the
+//! check after a read barrier. Every write waits for that, or has the log check that its user is
+//! unchanged. So nothing is changed by a call that starts after a revocation.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use dray_api::access::Right;
+use dray_model::event::shorten;
+use dray_model::object::user::{Role, RoleBinding};
+use dray_proto::status::Reason;
+use tonic::{Code, Status};
 
 use crate::access::audit::{AuditLog, Entry, Quota};
 use crate::access::auth::denied;
 use crate::access::auth::user::{Credential, Identity};
 use crate::access::share::{Share, Turn};
 use crate::cluster::Cluster;
-use dray_api::access::Right;
-use dray_model::event::shorten;
-use dray_model::object::user::{Role, RoleBinding};
-use dray_proto::status::Reason;
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-use tonic::{Code, Status};
 
 /// Interval at which an open call checks that its user still has access.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +49,8 @@ pub struct Caller {
 pub struct Claim {
     pub credential: Credential,
     pub address: Option<SocketAddr>,
-    /// The call's name, or an empty string for a request that is no call, such as one for the OpenAPI file.
+    /// The call's name, or an empty string for a request that is no call, such as one for the
+    /// OpenAPI file.
     pub call: &'static str,
     pub right: Right,
     /// Whether the request has [`dray_api::access::WITHOUT_ADMIN_HEADER`].
@@ -103,7 +106,8 @@ impl Caller {
         self.require(self.claim.right, None, &format!("call {}", self.claim.call))
     }
 
-    /// Checks that the user may make the call about `object`. One that is in no namespace takes a cluster-wide role.
+    /// Checks that the user may make the call about `object`. One that is in no namespace takes a
+    /// cluster-wide role.
     pub fn check_object(&self, object: &str, namespace: Option<&str>) -> Result<(), Status> {
         let Right::Namespace(role) = self.claim.right else { return Ok(()) };
         let right = if namespace.is_some() { self.claim.right } else { Right::Cluster(role) };
@@ -111,7 +115,12 @@ impl Caller {
     }
 
     /// Checks that the user has `right`, which `action` needs.
-    pub fn require(&self, right: Right, namespace: Option<&str>, action: &str) -> Result<(), Status> {
+    pub fn require(
+        &self,
+        right: Right,
+        namespace: Option<&str>,
+        action: &str,
+    ) -> Result<(), Status> {
         if right.is_held(&self.identity.spec, namespace) {
             return Ok(());
         }
@@ -122,7 +131,8 @@ impl Caller {
         let name = &self.identity.name;
         if self.claim.is_without_admin && right.role() == Some(Role::Admin) {
             return Err(denied(format!(
-                "a link of `clusterctl ui` may not {action}, which requires {needed}; use the command line"
+                "a link of `clusterctl ui` may not {action}, which requires {needed}; use the \
+                 command line"
             )));
         }
         Err(denied(format!(
@@ -182,7 +192,8 @@ impl Caller {
     /// Writes the call's audit entry, unless it has one or needs none.
     ///
     /// # Errors
-    /// Fails if the entry can't be written, except for admins, who must be able to repair the cluster.
+    /// Fails if the entry can't be written, except for admins, who must be able to repair the
+    /// cluster.
     pub async fn audit(&self, objects: &[String], detail: &str) -> Result<(), Status> {
         if !self.claim.right.is_audited() || self.is_audited.swap(true, Ordering::Relaxed) {
             return Ok(());

@@ -1,7 +1,8 @@
 //! Each user's share of this scheduler, so that nobody can crowd out the others.
 //!
-//! All users have a limit on open calls. A tenant, whose roles are in namespaces or only read, also gets a limited part
-//! of the time: the tenant's calls take turns, each turn is charged, and the next waits until that is paid off.
+//! All users have a limit on open calls. A tenant, whose roles are in namespaces or only read, also
+//! gets a limited part of the time: the tenant's calls take turns, each turn is charged, and the
+//! next waits until that is paid off.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,20 +19,22 @@ const CALLS_MAX: usize = 4096;
 const TENANT_CALLS_MAX: usize = 256;
 /// Maximum number of a tenant's heavy calls: large requests and transfers of files.
 const HEAVY_CALLS_MAX: usize = 8;
-/// A tenant gets one part in this many of a CPU. A write costs the other schedulers about as much again.
+/// A tenant gets one part in this many of a CPU. A write costs the other schedulers about as much
+/// again.
 const TIME_DIVISOR: u32 = 10;
 /// How far a tenant may be ahead of that, so that a short burst doesn't wait.
 const BURST: Duration = Duration::from_secs(2);
 
-/// What work outside of a turn is charged: for TLS and HTTP, for a write's disk syncs, and for a node's work. These are
-/// estimates.
+/// What work outside of a turn is charged: for TLS and HTTP, for a write's disk syncs, and for a
+/// node's work. These are estimates.
 pub const CALL_COST: Duration = Duration::from_micros(200);
 pub const WRITE_COST: Duration = Duration::from_millis(2);
 pub const AGENT_CALL_COST: Duration = Duration::from_millis(1);
 pub const FILE_CALL_COST: Duration = Duration::from_millis(20);
 /// What a MiB is charged for being decoded, stored or sent.
 pub const MIB_COST: Duration = Duration::from_millis(50);
-/// A MiB of JSON took from 90 to 320 ms to transcode and decode, depending on the size of its objects.
+/// A MiB of JSON took from 90 to 320 ms to transcode and decode, depending on the size of its
+/// objects.
 pub const REST_MIB_COST: Duration = Duration::from_millis(200);
 
 /// The shares of all users who have made a call.
@@ -53,7 +56,8 @@ struct Account {
     heavy_calls: Arc<Semaphore>,
 }
 
-/// The right to use the CPU. Its duration is charged when it is dropped, so nothing may be awaited meanwhile.
+/// The right to use the CPU. Its duration is charged when it is dropped, so nothing may be awaited
+/// meanwhile.
 #[derive(Debug)]
 pub struct Turn {
     paid_at: OwnedMutexGuard<Instant>,
@@ -78,7 +82,8 @@ impl Shares {
         let limit = if is_tenant { TENANT_CALLS_MAX } else { CALLS_MAX };
         if Arc::strong_count(account) > limit {
             return Err(Reason::Overloaded.status(format!(
-                "user {user} has {limit} open calls on this scheduler, which is the fixed limit; close some watches, logs or sessions"
+                "user {user} has {limit} open calls on this scheduler, which is the fixed limit; \
+                 close some watches, logs or sessions"
             )));
         }
 
@@ -87,7 +92,8 @@ impl Shares {
 }
 
 impl Share {
-    /// Waits for a turn that costs `extra_cost` besides its duration. Returns `None` at once if the user needs none.
+    /// Waits for a turn that costs `extra_cost` besides its duration. Returns `None` at once if the
+    /// user needs none.
     pub async fn turn(&self, extra_cost: Duration) -> Option<Turn> {
         if !self.is_tenant {
             return None;
@@ -103,7 +109,8 @@ impl Share {
     /// Counts this call as heavy.
     ///
     /// # Errors
-    /// `OVERLOADED` if the user has too many. Waiting could deadlock, because they may share an HTTP/2 window.
+    /// `OVERLOADED` if the user has too many. Waiting could deadlock, because they may share an
+    /// HTTP/2 window.
     pub fn count_as_heavy(&mut self) -> Result<(), Status> {
         if self.heavy_call.is_none() {
             let permit = self.account.heavy_calls.clone().try_acquire_owned().map_err(|_| {
@@ -137,12 +144,14 @@ mod tests {
     async fn costly_turn_delays_only_its_tenant() {
         let shares = Shares::default();
         let users = [("busy", true), ("quiet", true), ("admin", false)];
-        let [busy, quiet, admin] = users.map(|(user, is_tenant)| shares.open(user, is_tenant).unwrap());
+        let [busy, quiet, admin] =
+            users.map(|(user, is_tenant)| shares.open(user, is_tenant).unwrap());
 
         busy.turn(Duration::from_hours(1)).await;
         admin.turn(Duration::from_hours(1)).await;
 
-        let has_turn = [busy, quiet, admin].map(|share| share.turn(CALL_COST).now_or_never().is_some());
+        let has_turn =
+            [busy, quiet, admin].map(|share| share.turn(CALL_COST).now_or_never().is_some());
         assert_eq!(has_turn, [false, true, true]);
     }
 }

@@ -1,13 +1,14 @@
-//! Keeps a call within its user's namespaces, and audits it. The server has already checked that the user may make
-//! the call somewhere.
+//! Keeps a call within its user's namespaces, and audits it. The server has already checked that
+//! the user may make the call somewhere.
 //!
-//! Objects are named as in events: `KIND/NAME`. Lists and watches restrict their `Selection`, and `Api::write`
-//! authorizes each operation, so only a handler that does neither needs to call [`Api::authorize`].
+//! Objects are named as in events: `KIND/NAME`. Lists and watches restrict their `Selection`, and
+//! `Api::write` authorizes each operation, so only a handler that does neither needs to call
+//! [`Api::authorize`].
 
-use super::Api;
-use crate::access::auth::denied;
-use crate::access::caller::{AUDIT_TEXT_BYTES_MAX, Caller};
-use crate::access::share::WRITE_COST;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
 use dray_api::access::Right;
 use dray_model::event::shorten;
 use dray_model::namespace;
@@ -15,13 +16,15 @@ use dray_model::object::user::Role;
 use dray_scheduler_core::trust::TrustChange;
 use dray_scheduler_core::{Op, State};
 use futures::future::{Either, Ready, ready};
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::task::{Context, Poll};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
+
+use super::Api;
+use crate::access::auth::denied;
+use crate::access::caller::{AUDIT_TEXT_BYTES_MAX, Caller};
+use crate::access::share::WRITE_COST;
 
 /// An API service that is instantiated per request, with the calling user.
 #[derive(Clone)]
@@ -41,7 +44,8 @@ impl<B, S: Service<http::Request<B>, Response = http::Response<Body>>> Service<h
     type Error = S::Error;
     type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
 
-    /// Reports that this gRPC service is always ready for a request, like the servers that tonic generates.
+    /// Reports that this gRPC service is always ready for a request, like the servers that tonic
+    /// generates.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
@@ -55,13 +59,15 @@ impl<B, S: Service<http::Request<B>, Response = http::Response<Body>>> Service<h
 }
 
 impl Api {
-    /// Checks that the caller still has access, and may make this call about `objects`. Then audits the call.
+    /// Checks that the caller still has access, and may make this call about `objects`. Then audits
+    /// the call.
     pub(super) async fn authorize(&self, objects: &[String], detail: &str) -> Result<(), Status> {
         self.confirm_caller().await?;
         self.authorize_locally(objects, detail).await
     }
 
-    /// Passes a read barrier, which checks that the caller still has access, unless the call has passed one.
+    /// Passes a read barrier, which checks that the caller still has access, unless the call has
+    /// passed one.
     pub(super) async fn confirm_caller(&self) -> Result<(), Status> {
         if self.caller.iter().any(|caller| !caller.is_confirmed()) {
             self.read_barrier().await?;
@@ -70,7 +76,11 @@ impl Api {
     }
 
     /// Like [`Api::authorize`], by this scheduler's state, which may lack a revocation.
-    pub(super) async fn authorize_locally(&self, objects: &[String], detail: &str) -> Result<(), Status> {
+    pub(super) async fn authorize_locally(
+        &self,
+        objects: &[String],
+        detail: &str,
+    ) -> Result<(), Status> {
         let Some(caller) = &self.caller else { return Ok(()) };
 
         caller.recheck()?;
@@ -105,8 +115,10 @@ impl Api {
         let Some(caller) = self.caller.as_ref().filter(|caller| caller.is_restricted()) else {
             return Ok(());
         };
-        caller
-            .check_object(object, self.cluster.handle().view(|state| namespace_of(state, object)).as_deref())
+        caller.check_object(
+            object,
+            self.cluster.handle().view(|state| namespace_of(state, object)).as_deref(),
+        )
     }
 
     /// Checks a right beyond the call's own.
@@ -142,7 +154,8 @@ pub(super) fn namespace_of(state: &State, object: &str) -> Option<String> {
     Some(namespace.into())
 }
 
-/// Returns the objects that a user's operation changes. One that isn't listed takes a cluster-wide role.
+/// Returns the objects that a user's operation changes. One that isn't listed takes a cluster-wide
+/// role.
 pub(super) fn objects_of(op: &Op) -> Vec<String> {
     match op {
         Op::IfMatch { op, .. } => objects_of(op),
@@ -152,12 +165,15 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         | Op::PauseUpdate { name, .. }
         | Op::DeleteWorkload { name, .. } => vec![format!("workload/{name}")],
         Op::PauseTask { task, .. } | Op::ForceFailover { task } => vec![format!("task/{task}")],
-        Op::CreateMigration { tasks, .. } => tasks.iter().map(|task| format!("task/{task}")).collect(),
+        Op::CreateMigration { tasks, .. } => {
+            tasks.iter().map(|task| format!("task/{task}")).collect()
+        }
         Op::AbortMigration { id, .. } => vec![format!("migration/{id}")],
         Op::DeleteVolume { id } | Op::MoveVolume { id, .. } => vec![format!("volume/{id}")],
         Op::AttachVolume { id, to } => vec![format!("volume/{id}"), format!("volume/{to}")],
         Op::CreateCheckpoint(request) => {
-            let named = request.name.iter().chain(&request.base).map(|name| format!("checkpoint/{name}"));
+            let named =
+                request.name.iter().chain(&request.base).map(|name| format!("checkpoint/{name}"));
             [format!("task/{}", request.task)].into_iter().chain(named).collect()
         }
         Op::DeleteCheckpoint { name } => vec![format!("checkpoint/{name}")],
@@ -168,7 +184,9 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         Op::PutSecret(write) => vec![write.id.to_string()],
         Op::DeleteSecret { id } => vec![id.to_string()],
         Op::DeleteObject { key } => vec![key.clone()],
-        Op::CreateToken(token) => vec![format!("user/{}", token.user), format!("token/{}", token.id)],
+        Op::CreateToken(token) => {
+            vec![format!("user/{}", token.user), format!("token/{}", token.id)]
+        }
         Op::RenewToken { user, id } | Op::DeleteToken { user, id } => {
             vec![format!("user/{user}"), format!("token/{id}")]
         }
@@ -188,7 +206,8 @@ pub(super) fn objects_of(op: &Op) -> Vec<String> {
         }
         Op::ChangeMembership(change) => vec![format!("scheduler/{}", change.id())],
         Op::DeleteImage { reference } => vec![format!("image/{reference}")],
-        // Whoever may apply a workload may have its image pulled. The calls about images audit their names.
+        // Whoever may apply a workload may have its image pulled. The calls about images audit
+        // their names.
         Op::ImportImage(_) => Vec::new(),
         _ => vec!["cluster".into()],
     }

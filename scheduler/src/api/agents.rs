@@ -1,12 +1,8 @@
 //! Finds the node agent that runs a task, and forwards that agent's responses to the API client.
 
-use super::Api;
-use super::error::{refusal_status, relayed};
-use super::stream::{ResponseStream, produce, relay};
-use crate::access::caller::Caller;
-use crate::access::share::AGENT_CALL_COST;
-use crate::cluster::RpcResult;
-use crate::nodes::agents::{AGENT_MESSAGE_BYTES_MAX, AgentChannels, peer};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
 use dray_model::ids::{NodeName, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
@@ -14,10 +10,16 @@ use dray_scheduler_core::place::waiting::reason;
 use dray_scheduler_core::{Refusal, State};
 use futures::TryStreamExt;
 use futures::future::OptionFuture;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
+
+use super::Api;
+use super::error::{refusal_status, relayed};
+use super::stream::{ResponseStream, produce, relay};
+use crate::access::caller::Caller;
+use crate::access::share::AGENT_CALL_COST;
+use crate::cluster::RpcResult;
+use crate::nodes::agents::{AGENT_MESSAGE_BYTES_MAX, AgentChannels, peer};
 
 /// A connection to the agent that runs a task.
 pub(super) struct AgentConnection {
@@ -27,7 +29,8 @@ pub(super) struct AgentConnection {
 }
 
 impl Api {
-    /// Connects to a task's agent for user access (exec, attach, copy, ...), and records an audit event.
+    /// Connects to a task's agent for user access (exec, attach, copy, ...), and records an audit
+    /// event.
     pub(super) async fn connect_audited(
         &self,
         task: &str,
@@ -45,7 +48,10 @@ impl Api {
     }
 
     /// Like [`Api::connect_to_task`], for a call that isn't a stream.
-    pub(super) async fn share_connection_to_task(&self, task: &str) -> Result<AgentConnection, Status> {
+    pub(super) async fn share_connection_to_task(
+        &self,
+        task: &str,
+    ) -> Result<AgentConnection, Status> {
         self.open_channel(task, AgentChannels::channel).await
     }
 
@@ -76,13 +82,14 @@ impl AgentConnection {
             .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX)
     }
 
-    /// Extracts the message from a node agent's gRPC response, prefixing any error with the node name.
+    /// Extracts the message from a node agent's gRPC response, prefixing any error with the node
+    /// name.
     pub(super) fn unwrap_response<T>(&self, response: RpcResult<T>) -> Result<T, Status> {
         response.map(Response::into_inner).map_err(|status| relayed(&status, self.node.as_str()))
     }
 
-    /// Forwards a node agent's gRPC response stream to the API client. A revocation cancels the agent's call, and so
-    /// kills a command, even while the client doesn't read.
+    /// Forwards a node agent's gRPC response stream to the API client. A revocation cancels the
+    /// agent's call, and so kills a command, even while the client doesn't read.
     pub(super) fn relay<T: Send + 'static>(
         &self,
         response: RpcResult<Streaming<T>>,
@@ -110,6 +117,7 @@ pub(super) fn task_node(state: &State, task: &str) -> Result<(NodeName, SocketAd
     let task = super::error::parse_field(task, "task")?;
     let found = state.require_task(&task).map_err(refusal_status)?;
     let not_placed = || refusal_status(Refusal::NotPlaced { task, why: reason(state, found) });
-    let node = state.require_node(found.node.as_ref().ok_or_else(not_placed)?).map_err(refusal_status)?;
+    let node =
+        state.require_node(found.node.as_ref().ok_or_else(not_placed)?).map_err(refusal_status)?;
     Ok((node.name.clone(), node.info.peer_address))
 }

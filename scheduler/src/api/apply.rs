@@ -1,12 +1,8 @@
-//! `ApplyService`: validates documents, pulls their images, and writes them as one transaction. The calls that
-//! write a single workload, secret or config take the same path.
+//! `ApplyService`: validates documents, pulls their images, and writes them as one transaction. The
+//! calls that write a single workload, secret or config take the same path.
 
-use super::error::{invalid, parse_field, refusal_status};
-use super::images::assume_pulled;
-use super::kind::if_match;
-use super::stream::{ResponseStream, Sender, produce};
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
+use std::collections::BTreeSet;
+
 use dray_api::access::{self, Right};
 use dray_api::manifest::{
     self, Checked, CheckedSecret, CheckedWorkload, DOCUMENTS_MAX, Definition, Document, identify,
@@ -25,12 +21,19 @@ use dray_scheduler_core::apply::changed_object_fields;
 use dray_scheduler_core::command::{Precondition, SecretWrite};
 use dray_scheduler_core::{Change, Op, Refusal, Reply, State, WorkloadChange};
 use futures::{StreamExt, stream};
-use std::collections::BTreeSet;
 use tonic::{Code, Request, Status};
 use wire::apply_result::Result as Applied;
 use wire::apply_service_server::ApplyService;
 
-/// Maximum number of deferred workloads, and size of a project's name. Both are stored with each secret.
+use super::error::{invalid, parse_field, refusal_status};
+use super::images::assume_pulled;
+use super::kind::if_match;
+use super::stream::{ResponseStream, Sender, produce};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+
+/// Maximum number of deferred workloads, and size of a project's name. Both are stored with each
+/// secret.
 const DEFERRED_MAX: usize = 256;
 const PROJECT_BYTES_MAX: usize = 128;
 /// Maximum number of one request's workloads that nodes check at once.
@@ -71,7 +74,10 @@ impl ApplyService for Api {
     async fn apply(&self, request: Request<wire::ApplyRequest>) -> RpcResult<Self::ApplyStream> {
         let request = request.into_inner();
         if request.deferred_workloads.len() > DEFERRED_MAX {
-            return Err(invalid("deferred_workloads", format!("must have at most {DEFERRED_MAX} names")));
+            return Err(invalid(
+                "deferred_workloads",
+                format!("must have at most {DEFERRED_MAX} names"),
+            ));
         }
         if request.project.len() > PROJECT_BYTES_MAX {
             return Err(invalid("project", format!("must be at most {PROJECT_BYTES_MAX} bytes")));
@@ -84,9 +90,13 @@ impl ApplyService for Api {
                 Ok::<_, Status>((origin.check(definitions, namespace.as_deref())?, origin))
             })
             .await??;
-        let deferred = request.deferred_workloads.iter().map(|name| parse_field(name, "deferred_workloads"));
+        let deferred =
+            request.deferred_workloads.iter().map(|name| parse_field(name, "deferred_workloads"));
         let options = ApplyOptions {
-            write: WriteOptions { request_id: request.request_id, validate_only: request.validate_only },
+            write: WriteOptions {
+                request_id: request.request_id,
+                validate_only: request.validate_only,
+            },
             mode: None,
             pull: request.pull,
             project: request.project,
@@ -97,9 +107,12 @@ impl ApplyService for Api {
         let api = self.clone();
         let progress = request.progress;
         Ok(produce(move |out| async move {
-            let (_, results) = api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
-            let results =
-                results.into_iter().map(|result| wire::ApplyResult { result: Some(result) }).collect();
+            let (_, results) =
+                api.apply_all(&items, &origin, options, progress.then_some(&out)).await?;
+            let results = results
+                .into_iter()
+                .map(|result| wire::ApplyResult { result: Some(result) })
+                .collect();
             out.send(wire::ApplyResponse { pull: None, results }).await
         }))
     }
@@ -123,8 +136,9 @@ impl Api {
         Ok((state, results.pop().ok_or_else(|| Status::internal("the document has no result"))?))
     }
 
-    /// Updates a workload in one round of Raft instead of two, if its containers stay the same, so that no node is asked.
-    /// Returns `None`, and changes nothing, for other documents and for refusals, which may be due to an outdated state.
+    /// Updates a workload in one round of Raft instead of two, if its containers stay the same, so
+    /// that no node is asked. Returns `None`, and changes nothing, for other documents and for
+    /// refusals, which may be due to an outdated state.
     async fn try_update_without_barrier(
         &self,
         item: &Item,
@@ -136,14 +150,16 @@ impl Api {
             return Ok(None);
         }
 
-        // The snapshot is older than this check, so any revocation that the check misses breaks the precondition.
+        // The snapshot is older than this check, so any revocation that the check misses breaks the
+        // precondition.
         self.authorize_locally(&[item.change().to_string()], "").await?;
         let precondition = Precondition::of(&before, self.user().as_deref(), &workload.name);
         options.write.check()?;
 
         // A retry may take the other path, and must be the same operation.
         let op = Op::Transaction { steps: vec![self.step(item, options)?] };
-        let written = self.write_checked(&before, op, options.write.clone(), Some(precondition)).await?;
+        let written =
+            self.write_checked(&before, op, options.write.clone(), Some(precondition)).await?;
         let Ok((state, Reply::Transaction { mut replies })) = written else { return Ok(None) };
 
         let applied = self.result((&before, &state), item, replies.remove(0), Vec::new())?;
@@ -156,9 +172,13 @@ impl Api {
         for item in items {
             let Checked::Object(object) = &item.object else { continue };
             let put = format!("put{}", object.spec.kind());
-            let right =
-                access::calls().find(|(call, _)| call.eq_ignore_ascii_case(&put)).map(|(_, right)| right);
-            self.require(right.unwrap_or(Right::Cluster(Role::Admin)), &format!("apply {}", object.key()))?;
+            let right = access::calls()
+                .find(|(call, _)| call.eq_ignore_ascii_case(&put))
+                .map(|(_, right)| right);
+            self.require(
+                right.unwrap_or(Right::Cluster(Role::Admin)),
+                &format!("apply {}", object.key()),
+            )?;
         }
         let objects: Vec<_> = items.iter().map(|item| item.change().to_string()).collect();
         let pulls_anyway = options.write.validate_only && options.pull;
@@ -169,7 +189,8 @@ impl Api {
         .await
     }
 
-    /// [`Api::authorize_items`] has passed a read barrier, so this scheduler's state is recent enough for every check.
+    /// [`Api::authorize_items`] has passed a read barrier, so this scheduler's state is recent
+    /// enough for every check.
     async fn apply_all(
         &self,
         items: &[Item],
@@ -190,7 +211,8 @@ impl Api {
         // Secrets come first and workloads last, because of what refers to what.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by_key(|i| (!items[*i].is_secret(), items[*i].workload().is_some()));
-        let steps = order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
+        let steps =
+            order.iter().map(|i| self.step(&items[*i], &options)).collect::<Result<_, _>>()?;
         let op = Op::Transaction { steps };
         // The pulls may have taken long.
         self.authorize(&[], "").await?;
@@ -219,13 +241,18 @@ impl Api {
     }
 
     /// A dry run that leaves a secret unchanged confirms its values.
-    async fn audit_guesses(&self, items: &[Item], replies: &[(usize, Reply)]) -> Result<(), Status> {
+    async fn audit_guesses(
+        &self,
+        items: &[Item],
+        replies: &[(usize, Reply)],
+    ) -> Result<(), Status> {
         for (i, reply) in replies {
             if let Checked::Secret(CheckedSecret { id, .. }) = &items[*i].object
                 && id.kind == SecretKind::Secret
                 && matches!(reply, Reply::Secret { change: WorkloadChange::Unchanged, .. })
             {
-                self.audit_access(id.to_string(), "Reveal", "a dry run had the same values".into()).await?;
+                self.audit_access(id.to_string(), "Reveal", "a dry run had the same values".into())
+                    .await?;
             }
         }
         Ok(())
@@ -248,7 +275,8 @@ impl Api {
                 }
                 let field = || format!("{}.image", spec.template.container_path(position));
                 let pulled = self.ensure_image(name.namespace(), container, progress).await;
-                warnings[i].extend(pulled.map_err(|status| (i, pull_error(status, &field(), image)))?);
+                warnings[i]
+                    .extend(pulled.map_err(|status| (i, pull_error(status, &field(), image)))?);
                 done.push(wanted);
             }
         }
@@ -315,7 +343,8 @@ impl Api {
     ) -> Result<Applied, Status> {
         Ok(match (&item.object, reply) {
             (Checked::Workload(workload), Reply::Workload { change, warnings }) => {
-                let previous = before.workload(&workload.name).filter(|_| change == WorkloadChange::Updated);
+                let previous =
+                    before.workload(&workload.name).filter(|_| change == WorkloadChange::Updated);
                 Applied::Workload(wire::ApplyWorkloadResponse {
                     workload: Some(self.written(state, &workload.name)?),
                     change: render_change(change),
@@ -339,16 +368,18 @@ impl Api {
                     }),
                 }
             }
-            (Checked::Object(object), Reply::Object { change }) => Applied::Object(wire::ObjectResult {
-                kind: object.spec.kind().into(),
-                name: object.name.clone(),
-                change: render_change(change),
-                changed_fields: before
-                    .objects()
-                    .get(&object.key())
-                    .map(|old| changed_object_fields(&old.definition, object))
-                    .unwrap_or_default(),
-            }),
+            (Checked::Object(object), Reply::Object { change }) => {
+                Applied::Object(wire::ObjectResult {
+                    kind: object.spec.kind().into(),
+                    name: object.name.clone(),
+                    change: render_change(change),
+                    changed_fields: before
+                        .objects()
+                        .get(&object.key())
+                        .map(|old| changed_object_fields(&old.definition, object))
+                        .unwrap_or_default(),
+                })
+            }
             _ => return Err(Status::internal("a document has the reply of another kind")),
         })
     }
@@ -375,8 +406,9 @@ impl Item {
 /// Whether applying a workload may have a node pull an image, or check a container or a port.
 fn needs_nodes(state: &State, workload: &CheckedWorkload) -> bool {
     let containers = &workload.spec.template.containers;
-    let is_unchanged =
-        state.workload(&workload.name).is_some_and(|old| old.spec.template.containers == *containers);
+    let is_unchanged = state
+        .workload(&workload.name)
+        .is_some_and(|old| old.spec.template.containers == *containers);
 
     !is_unchanged || containers.iter().any(|container| needs_pull(state, container))
 }
@@ -390,40 +422,54 @@ fn workloads(items: &[Item]) -> impl Iterator<Item = (usize, &CheckedWorkload)> 
 }
 
 impl Origin {
-    fn check(&self, definitions: Vec<Definition>, namespace: Option<&str>) -> Result<Vec<Item>, Status> {
+    fn check(
+        &self,
+        definitions: Vec<Definition>,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Item>, Status> {
         check(definitions, namespace).map_err(|errors| self.error(errors))
     }
 
-    /// Combines the errors of documents into one that names their fields. An error that isn't about a document,
-    /// such as a lost leader, is returned as it is.
+    /// Combines the errors of documents into one that names their fields. An error that isn't about
+    /// a document, such as a lost leader, is returned as it is.
     fn error(&self, mut errors: Vec<DocumentError>) -> Status {
-        let other =
-            errors.iter().position(|(_, status)| matches!(self, Origin::Single) || is_about_cluster(status));
+        let other = errors
+            .iter()
+            .position(|(_, status)| matches!(self, Origin::Single) || is_about_cluster(status));
         if let Some(other) = other {
             return errors.swap_remove(other).1;
         }
         let mut all = Vec::new();
         for (i, status) in &errors {
-            all.extend(violations_of(status).into_iter().map(|violation| self.locate(*i, violation)));
+            all.extend(
+                violations_of(status).into_iter().map(|violation| self.locate(*i, violation)),
+            );
         }
-        let reason =
-            errors.first().and_then(|(_, status)| Reason::of(status)).unwrap_or(Reason::InvalidField);
+        let reason = errors
+            .first()
+            .and_then(|(_, status)| Reason::of(status))
+            .unwrap_or(Reason::InvalidField);
         reason.with_violations(&ValidationError { violations: all })
     }
 
-    /// Converts the error of a transaction whose steps write the documents at the positions in `order`.
+    /// Converts the error of a transaction whose steps write the documents at the positions in
+    /// `order`.
     fn write_error(&self, refusal: Refusal, order: &[usize]) -> Status {
         let Refusal::Transaction { refusals } = refusal else { return refusal_status(refusal) };
         self.error(
-            refusals.into_iter().map(|(step, refusal)| (order[step], refusal_status(refusal))).collect(),
+            refusals
+                .into_iter()
+                .map(|(step, refusal)| (order[step], refusal_status(refusal)))
+                .collect(),
         )
     }
 
     fn locate(&self, i: usize, Violation { field, problem }: Violation) -> Violation {
         match self {
-            Origin::Text(documents) => {
-                in_text(i, Problem { position: documents[i].position_of(&field), field, text: problem })
-            }
+            Origin::Text(documents) => in_text(
+                i,
+                Problem { position: documents[i].position_of(&field), field, text: problem },
+            ),
             Origin::Messages | Origin::Single => {
                 Violation { field: format!("documents[{i}].{field}"), problem }
             }
@@ -452,7 +498,9 @@ fn violations_of(status: &Status) -> Vec<Violation> {
 
 /// Whether an error is about the schedulers, whatever the documents say.
 fn is_about_cluster(status: &Status) -> bool {
-    use Reason::{ClusterKey, ClusterOnHold, NoLeader, NotBootstrapped, OutcomeUnknown, Overloaded};
+    use Reason::{
+        ClusterKey, ClusterOnHold, NoLeader, NotBootstrapped, OutcomeUnknown, Overloaded,
+    };
     matches!(
         Reason::of(status),
         Some(NoLeader | OutcomeUnknown | NotBootstrapped | Overloaded | ClusterOnHold | ClusterKey)
@@ -470,13 +518,19 @@ fn pull_error(status: Status, field: &str, image: &str) -> Status {
 }
 
 /// Returns a request's documents, which are either text or messages.
-fn read_documents(text: &str, messages: Vec<wire::Document>) -> Result<(Vec<Definition>, Origin), Status> {
+fn read_documents(
+    text: &str,
+    messages: Vec<wire::Document>,
+) -> Result<(Vec<Definition>, Origin), Status> {
     if !text.is_empty() && !messages.is_empty() {
         return Err(invalid("documents", "must be empty if `manifests` is set"));
     }
     let (definitions, origin): (Vec<_>, _) = if messages.is_empty() {
         let documents = parse_text(text)?;
-        (documents.iter().map(|document| document.definition.clone()).collect(), Origin::Text(documents))
+        (
+            documents.iter().map(|document| document.definition.clone()).collect(),
+            Origin::Text(documents),
+        )
     } else {
         let object = |(i, document): (usize, wire::Document)| {
             document.object.ok_or_else(|| invalid(&format!("documents[{i}]"), "is empty"))
@@ -495,14 +549,19 @@ fn parse_text(text: &str) -> Result<Vec<Document>, ValidationError> {
     for (i, parsed) in manifest::parse(text).into_iter().enumerate() {
         match parsed {
             Ok(document) => documents.push(document),
-            Err(problems) => violations.extend(problems.into_iter().map(|problem| in_text(i, problem))),
+            Err(problems) => {
+                violations.extend(problems.into_iter().map(|problem| in_text(i, problem)))
+            }
         }
     }
     if violations.is_empty() { Ok(documents) } else { Err(ValidationError { violations }) }
 }
 
 /// Validates documents, as far as that needs no cluster.
-fn check(definitions: Vec<Definition>, namespace: Option<&str>) -> Result<Vec<Item>, Vec<DocumentError>> {
+fn check(
+    definitions: Vec<Definition>,
+    namespace: Option<&str>,
+) -> Result<Vec<Item>, Vec<DocumentError>> {
     let mut items = Vec::new();
     let mut errors = Vec::new();
     let mut seen = BTreeSet::new();

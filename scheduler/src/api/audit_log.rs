@@ -1,13 +1,14 @@
 //! Merges the audit logs of all schedulers.
 
-use super::Api;
-use super::stream::{ResponseStream, produce};
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::status::{Reason, cause};
 use dray_proto::time::WireTime;
 use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
 use futures::{StreamExt, TryStreamExt, stream};
 use tonic::{Response, Status};
+
+use super::Api;
+use super::stream::{ResponseStream, produce};
 
 /// What is left of one scheduler's log.
 struct Source {
@@ -22,9 +23,13 @@ impl Api {
         &self,
         request: ExportAuditLogRequest,
     ) -> Response<ResponseStream<AuditEntry>> {
-        let source =
-            |id: &u64| Source { id: *id, entries: self.audit_log_of(*id, request.clone()), next: Ok(None) };
-        let mut sources: Vec<_> = self.cluster.peers().members().current().keys().map(source).collect();
+        let source = |id: &u64| Source {
+            id: *id,
+            entries: self.audit_log_of(*id, request.clone()),
+            next: Ok(None),
+        };
+        let mut sources: Vec<_> =
+            self.cluster.peers().members().current().keys().map(source).collect();
         produce(|out| async move {
             for source in &mut sources {
                 source.next = source.entries.try_next().await;
@@ -43,7 +48,8 @@ impl Api {
         if id == self.cluster.id() {
             return self.audit.read(request);
         }
-        let channel = self.cluster.channel(id).ok_or_else(|| Status::unavailable("its address is unknown"));
+        let channel =
+            self.cluster.channel(id).ok_or_else(|| Status::unavailable("its address is unknown"));
         let open = async {
             RaftServiceClient::new(channel?).read_audit_log(request).await.map(Response::into_inner)
         };
@@ -52,14 +58,16 @@ impl Api {
 }
 
 fn earliest(sources: &mut [Source]) -> Option<&mut Source> {
-    let timed =
-        sources.iter_mut().filter_map(|source| Some((source.next.as_ref().ok()?.as_ref()?.at.us(), source)));
+    let timed = sources
+        .iter_mut()
+        .filter_map(|source| Some((source.next.as_ref().ok()?.as_ref()?.at.us(), source)));
     timed.min_by_key(|(at_us, _)| *at_us).map(|(_, source)| source)
 }
 
 fn check_complete(sources: &[Source]) -> Result<(), Status> {
-    let failure =
-        |source: &Source| Some(format!("scheduler {} ({})", source.id, cause(source.next.as_ref().err()?)));
+    let failure = |source: &Source| {
+        Some(format!("scheduler {} ({})", source.id, cause(source.next.as_ref().err()?)))
+    };
     let failed: Vec<_> = sources.iter().filter_map(failure).collect();
     if failed.is_empty() {
         return Ok(());

@@ -1,10 +1,7 @@
 //! `BackupScheduleService`.
 
-use super::error::required;
-use super::kind::{Kind, View, created, reads, render_conditions};
-use super::objects::{changed, stored_as_object};
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
+use std::collections::BTreeSet;
+
 use dray_api::manifest::Definition;
 use dray_api::spec::Message as _;
 use dray_model::object::{ObjectSpec, StoredObject};
@@ -12,9 +9,14 @@ use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::backups::{self, Backup};
 use dray_scheduler_core::{Change, Op, State};
-use std::collections::BTreeSet;
 use tonic::Request;
 use wire::backup_schedule_service_server::BackupScheduleService;
+
+use super::error::required;
+use super::kind::{Kind, View, created, reads, render_conditions};
+use super::objects::{changed, stored_as_object};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 
 #[tonic::async_trait]
 impl BackupScheduleService for Api {
@@ -41,8 +43,10 @@ impl BackupScheduleService for Api {
     ) -> RpcResult<wire::BackupSchedule> {
         let wire::DeleteBackupScheduleRequest { name, etag, request_id, validate_only } =
             request.into_inner();
-        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| Op::DeleteObject { key })
-            .await
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| {
+            Op::DeleteObject { key }
+        })
+        .await
     }
 }
 

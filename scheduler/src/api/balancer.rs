@@ -1,11 +1,7 @@
 //! `BalancerService`: the balancer's settings, rebalancing and task usage.
 
-use super::error::{invalid, parse_field, parse_optional, refusal_status};
-use super::kind::text;
-use super::migrations::render_blocked;
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
-use crate::nodes::usage::{self, UsageDetail, with_metrics};
+use std::collections::BTreeSet;
+
 use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{UsageHistory, millis};
 use dray_model::{NodeName, TaskId, WorkloadName};
@@ -16,16 +12,25 @@ use dray_scheduler_core::balance::{self, BalancePlan, MIGRATIONS_MAX, RebalanceT
 use dray_scheduler_core::command::PlannedMigration;
 use dray_scheduler_core::load::{ClusterLoad, Metrics, NodeLoad};
 use dray_scheduler_core::{Op, State};
-use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
 use wire::balancer_service_server::BalancerService;
 use wire::explain_request::Subject;
+
+use super::error::{invalid, parse_field, parse_optional, refusal_status};
+use super::kind::text;
+use super::migrations::render_blocked;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+use crate::nodes::usage::{self, UsageDetail, with_metrics};
 
 const MIGRATIONS_DEFAULT: u32 = 10;
 
 #[tonic::async_trait]
 impl BalancerService for Api {
-    async fn get_balancer(&self, _: Request<wire::GetBalancerRequest>) -> RpcResult<wire::BalancerSettings> {
+    async fn get_balancer(
+        &self,
+        _: Request<wire::GetBalancerRequest>,
+    ) -> RpcResult<wire::BalancerSettings> {
         Ok(Response::new(self.read(render_settings).await?))
     }
 
@@ -40,7 +45,8 @@ impl BalancerService for Api {
             eagerness: request.eagerness,
             quiet_hours: request.quiet_hours.as_ref().map(hours).transpose()?,
         };
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        let options =
+            WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         Ok(Response::new(render_settings(&self.write(op, options).await?.0)))
     }
 
@@ -48,25 +54,33 @@ impl BalancerService for Api {
         &self,
         request: Request<wire::RebalanceRequest>,
     ) -> RpcResult<wire::RebalanceResponse> {
-        let wire::RebalanceRequest { max_migrations, request_id, validate_only } = request.into_inner();
+        let wire::RebalanceRequest { max_migrations, request_id, validate_only } =
+            request.into_inner();
         let max_migrations = max_migrations.unwrap_or(MIGRATIONS_DEFAULT);
         if !(1..=MIGRATIONS_MAX).contains(&max_migrations) {
-            return Err(invalid("max_migrations", format!("must be between 1 and {MIGRATIONS_MAX}")));
+            return Err(invalid(
+                "max_migrations",
+                format!("must be between 1 and {MIGRATIONS_MAX}"),
+            ));
         }
         let trigger = RebalanceTrigger::User(max_migrations);
         self.read_barrier().await?;
-        let planned = with_metrics(&self.cluster, UsageDetail::Histories, |state, metrics, now_ms| {
-            let loads = metrics.loads(state, now_ms);
-            let plan = balance::balance(state, &loads, now_ms, trigger);
-            (render_plan(state, &loads, &plan), plan.migrations)
-        });
+        let planned =
+            with_metrics(&self.cluster, UsageDetail::Histories, |state, metrics, now_ms| {
+                let loads = metrics.loads(state, now_ms);
+                let plan = balance::balance(state, &loads, now_ms, trigger);
+                (render_plan(state, &loads, &plan), plan.migrations)
+            });
         let (response, chosen) = planned.await;
         let options = WriteOptions { request_id, validate_only };
-        let started =
-            self.start_migrations(Op::Rebalance { trigger, chosen: chosen.clone() }, options).await?;
+        let started = self
+            .start_migrations(Op::Rebalance { trigger, chosen: chosen.clone() }, options)
+            .await?;
         let state = self.stale_snapshot();
-        let migrations =
-            started.into_iter().map(|migration| render_planned(&state, &chosen, migration)).collect();
+        let migrations = started
+            .into_iter()
+            .map(|migration| render_planned(&state, &chosen, migration))
+            .collect();
         Ok(Response::new(wire::RebalanceResponse { migrations, ..response }))
     }
 
@@ -84,11 +98,15 @@ impl BalancerService for Api {
         let visible = self.namespaces();
         self.read_barrier().await?;
         let list = |state: &State, metrics: &Metrics, now_ms| {
-            let nodes = state.nodes().keys().filter(|name| named.is_empty() || named.contains(*name));
-            let all =
-                nodes.flat_map(|node| metrics.tasks_on(state, node, now_ms).map(move |task| (node, task)));
+            let nodes =
+                state.nodes().keys().filter(|name| named.is_empty() || named.contains(*name));
+            let all = nodes.flat_map(|node| {
+                metrics.tasks_on(state, node, now_ms).map(move |task| (node, task))
+            });
             all.filter(|(_, (task, _))| workload.as_ref().is_none_or(|name| task.workload == *name))
-                .filter(|(_, (task, _))| visible.as_ref().is_none_or(|own| own.contains(task.namespace())))
+                .filter(|(_, (task, _))| {
+                    visible.as_ref().is_none_or(|own| own.contains(task.namespace()))
+                })
                 .map(|(node, (task, history))| render_task(state, node, task, history))
                 .collect()
         };
@@ -121,8 +139,12 @@ impl BalancerService for Api {
         }))
     }
 
-    async fn explain(&self, request: Request<wire::ExplainRequest>) -> RpcResult<wire::ExplainResponse> {
-        let subject = request.into_inner().subject.ok_or_else(|| invalid("subject", "is required"))?;
+    async fn explain(
+        &self,
+        request: Request<wire::ExplainRequest>,
+    ) -> RpcResult<wire::ExplainResponse> {
+        let subject =
+            request.into_inner().subject.ok_or_else(|| invalid("subject", "is required"))?;
         self.check_object(&match &subject {
             Subject::Task(name) => format!("task/{name}"),
             Subject::Node(name) => format!("node/{name}"),
@@ -132,11 +154,13 @@ impl BalancerService for Api {
             let now_ms = self.cluster.handle().now_ms(state);
             Ok::<_, Status>(match subject {
                 Subject::Task(name) => {
-                    let task = state.require_task(&parse_field(&name, "task")?).map_err(refusal_status)?;
+                    let task =
+                        state.require_task(&parse_field(&name, "task")?).map_err(refusal_status)?;
                     balance::explain_task(state, &loads, task, now_ms)
                 }
                 Subject::Node(name) => {
-                    let node = state.require_node(&parse_field(&name, "node")?).map_err(refusal_status)?;
+                    let node =
+                        state.require_node(&parse_field(&name, "node")?).map_err(refusal_status)?;
                     balance::explain_node(state, &loads, node, now_ms)
                 }
             })
@@ -147,8 +171,8 @@ impl BalancerService for Api {
     }
 }
 
-/// Converts the load balancer's plan to an API response. Leaves the response's `migrations` empty, because
-/// migrations get their names only when they are created.
+/// Converts the load balancer's plan to an API response. Leaves the response's `migrations` empty,
+/// because migrations get their names only when they are created.
 fn render_plan(state: &State, loads: &ClusterLoad, plan: &BalancePlan) -> wire::RebalanceResponse {
     let shares = |load: &NodeLoad| wire::LoadShares {
         cpu_permille: millis(load.cpu_share()),
@@ -179,7 +203,9 @@ fn render_planned(
     wire::PlannedMigration {
         reason: planned.map(|planned| planned.reason.clone()).unwrap_or_default(),
         expected_freeze: from_ms(
-            planned.and_then(|planned| state.task(&planned.task)).map_or(0, balance::expected_freeze_ms),
+            planned
+                .and_then(|planned| state.task(&planned.task))
+                .map_or(0, balance::expected_freeze_ms),
         ),
         migration: Some(migration),
     }
@@ -194,7 +220,12 @@ fn render_settings(state: &State) -> wire::BalancerSettings {
     }
 }
 
-fn render_task(state: &State, node: &NodeName, task: &TaskId, history: &UsageHistory) -> wire::MeasuredTask {
+fn render_task(
+    state: &State,
+    node: &NodeName,
+    task: &TaskId,
+    history: &UsageHistory,
+) -> wire::MeasuredTask {
     wire::MeasuredTask {
         task: task.to_string(),
         node: node.to_string(),

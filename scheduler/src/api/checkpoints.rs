@@ -1,13 +1,8 @@
-//! `CheckpointService`. Checkpoint files are streamed to and from one node in chunks, with backpressure.
+//! `CheckpointService`. Checkpoint files are streamed to and from one node in chunks, with
+//! backpressure.
 
-use super::error::{invalid, missing, no_node, parse_field, parse_optional, refusal_status, relayed};
-use super::images::receiver;
-use super::kind::{
-    Field, Kind, View, created, if_match, own_changes, reads, render_conditions, spelled, text,
-};
-use super::stream::{ResponseStream, forward_until_error, relay};
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
+use std::net::SocketAddr;
+
 use dray_model::checkpoint::{Checkpoint, CheckpointOrigin};
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::spec::Labels;
@@ -18,10 +13,20 @@ use dray_scheduler_core::checkpoints::{chain, restorable};
 use dray_scheduler_core::command::{CheckpointRequest, ImportedCheckpoint};
 use dray_scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
-use std::net::SocketAddr;
 use tonic::{Request, Response, Status, Streaming};
 use wire::checkpoint_service_server::CheckpointService;
 use wire::import_checkpoint_request::Message;
+
+use super::error::{
+    invalid, missing, no_node, parse_field, parse_optional, refusal_status, relayed,
+};
+use super::images::receiver;
+use super::kind::{
+    Field, Kind, View, created, if_match, own_changes, reads, render_conditions, spelled, text,
+};
+use super::stream::{ResponseStream, forward_until_error, relay};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 
 /// Maximum size of an imported checkpoint file.
 const IMPORT_BYTES_MAX: u64 = 1 << 40;
@@ -49,7 +54,8 @@ impl CheckpointService for Api {
             base: parse_optional(&request.base, "base")?,
             origin: CheckpointOrigin::User,
         });
-        let options = WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
+        let options =
+            WriteOptions { request_id: request.request_id, validate_only: request.validate_only };
         self.add_checkpoint(op, options).await
     }
 
@@ -57,9 +63,10 @@ impl CheckpointService for Api {
         &self,
         request: Request<wire::DeleteCheckpointRequest>,
     ) -> RpcResult<wire::Checkpoint> {
-        let wire::DeleteCheckpointRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |name| Op::DeleteCheckpoint {
-            name,
+        let wire::DeleteCheckpointRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |name| {
+            Op::DeleteCheckpoint { name }
         })
         .await
     }
@@ -209,13 +216,19 @@ impl Kind for wire::Checkpoint {
     }
 }
 
-/// Chooses the node to export a checkpoint from. Prefers a ready node that has the checkpoint and all earlier
-/// ones that it builds on, then one that has the checkpoint's file and can fetch the rest.
-fn export_source(state: &State, name: &CheckpointName) -> Result<(NodeName, SocketAddr, String), Refusal> {
+/// Chooses the node to export a checkpoint from. Prefers a ready node that has the checkpoint and
+/// all earlier ones that it builds on, then one that has the checkpoint's file and can fetch the
+/// rest.
+fn export_source(
+    state: &State,
+    name: &CheckpointName,
+) -> Result<(NodeName, SocketAddr, String), Refusal> {
     let checkpoint = restorable(state, name)?;
     let ready = checkpoint.holders.iter().filter_map(|name| state.node(name));
     let ready = ready.filter(|node| node.is_ready());
-    let lacks = |node: &NodeName| chain(state, checkpoint).filter(|one| !one.holders.contains(node)).count();
+    let lacks = |node: &NodeName| {
+        chain(state, checkpoint).filter(|one| !one.holders.contains(node)).count()
+    };
     let nobody = || Refusal::CheckpointUnavailable {
         name: name.clone(),
         nodes: "the last node with the file just became unavailable".into(),
@@ -231,7 +244,8 @@ fn import_target(state: &State, name: &CheckpointName) -> Result<(NodeName, Sock
     if state.checkpoint(name).is_some() {
         return Err(refusal_status(Refusal::CheckpointExists { name: name.clone() }));
     }
-    receiver(state).ok_or_else(|| no_node("no node is ready to import the checkpoint; start a node agent"))
+    receiver(state)
+        .ok_or_else(|| no_node("no node is ready to import the checkpoint; start a node agent"))
 }
 
 /// Returns a check for each message of a checkpoint upload, which fails once the total size exceeds
@@ -243,7 +257,10 @@ fn size_limit() -> impl FnMut(&wire::ImportCheckpointRequest) -> Result<(), Stat
             total = total.saturating_add(chunk.len() as u64);
         }
         if total > IMPORT_BYTES_MAX {
-            return Err(invalid("chunk", format!("checkpoint file exceeds {IMPORT_BYTES_MAX} bytes")));
+            return Err(invalid(
+                "chunk",
+                format!("checkpoint file exceeds {IMPORT_BYTES_MAX} bytes"),
+            ));
         }
         Ok(())
     }

@@ -1,16 +1,17 @@
 //! `ClusterService`: status, membership, backups and recovery.
 
-use super::error::parse_field;
-use super::stream::ResponseStream;
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
-use crate::cluster::trust::rotation_blocker;
 use dray_proto::internal::VoterStatus;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::{Op, Reply, State};
 use tonic::{Request, Response, Status, Streaming};
 use wire::cluster_service_server::ClusterService;
+
+use super::error::parse_field;
+use super::stream::ResponseStream;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+use crate::cluster::trust::rotation_blocker;
 
 #[tonic::async_trait]
 impl ClusterService for Api {
@@ -22,7 +23,8 @@ impl ClusterService for Api {
         let state = self.stale_snapshot();
         Ok(Response::new(wire::Cluster {
             key_number: state.trust().key_number(),
-            key_rotation: rotation_blocker(&state, &statuses, self.cluster.now_ms()).unwrap_or_default(),
+            key_rotation: rotation_blocker(&state, &statuses, self.cluster.now_ms())
+                .unwrap_or_default(),
             unapproved_nodes: state
                 .trust()
                 .unapproved()
@@ -36,7 +38,10 @@ impl ClusterService for Api {
                 .and_then(from_ms),
             cluster_cidr: state.cidr().to_string(),
             index: state.applied(),
-            schedulers: statuses.into_iter().map(|status| render_scheduler(&state, status)).collect(),
+            schedulers: statuses
+                .into_iter()
+                .map(|status| render_scheduler(&state, status))
+                .collect(),
             removed_schedulers: state.members().removed().iter().copied().collect(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_version: state.cluster_version().number(),
@@ -44,7 +49,11 @@ impl ClusterService for Api {
             generation: state.identity().generation(),
             hold: state.identity().hold().map(|hold| wire::ClusterHold {
                 since: from_ms(hold.since_ms),
-                nodes: hold.nodes.iter().map(|(node, seen)| (node.to_string(), seen.index)).collect(),
+                nodes: hold
+                    .nodes
+                    .iter()
+                    .map(|(node, seen)| (node.to_string(), seen.index))
+                    .collect(),
                 missing_nodes: state.missing_nodes().into_iter().map(Into::into).collect(),
             }),
         }))
@@ -106,8 +115,9 @@ impl ClusterService for Api {
         let Reply::Resumed { differences, missing_nodes, etag } = reply else {
             return Err(Status::internal("resuming did not return the differences"));
         };
-        let differences =
-            differences.into_iter().map(|one| wire::Difference { object: one.object, change: one.change });
+        let differences = differences
+            .into_iter()
+            .map(|one| wire::Difference { object: one.object, change: one.change });
         Ok(Response::new(wire::ResumeClusterResponse {
             generation: state.identity().generation(),
             differences: differences.collect(),

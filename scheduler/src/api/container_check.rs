@@ -1,12 +1,12 @@
-//! Rejects containers that could never start, before the workload is written to the Raft log. Only a node
-//! that has the container image can check this.
+//! Rejects containers that could never start, before the workload is written to the Raft log. Only
+//! a node that has the container image can check this.
 //!
-//! The check is best effort. If no node responds, the workload is accepted with a warning, and its tasks
-//! report why they don't start.
+//! The check is best effort. If no node responds, the workload is accepted with a warning, and its
+//! tasks report why they don't start.
 
-use super::Api;
-use super::error::check_violations;
-use crate::access::share::AGENT_CALL_COST;
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use dray_model::ids::{NodeName, WorkloadName};
 use dray_model::spec::{Container, Template};
 use dray_model::validate::Violation;
@@ -16,36 +16,40 @@ use dray_scheduler_core::State;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use std::net::SocketAddr;
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
+use super::Api;
+use super::error::check_violations;
+use crate::access::share::AGENT_CALL_COST;
+
 /// Maximum number of nodes that are asked whether one container can start.
 const CHECK_NODES_MAX: usize = 3;
-/// How long to wait for one node to check whether a container can start, before also asking the next node. A
-/// node may have to unpack the container image first.
+/// How long to wait for one node to check whether a container can start, before also asking the
+/// next node. A node may have to unpack the container image first.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
-/// Overall timeout for checking whether a container can start. It must stay below the ten seconds after which
-/// `clusterctl` tries another scheduler.
+/// Overall timeout for checking whether a container can start. It must stay below the ten seconds
+/// after which `clusterctl` tries another scheduler.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A request to check whether one container can start, and the nodes that have its image and can therefore
-/// check it.
+/// A request to check whether one container can start, and the nodes that have its image and can
+/// therefore check it.
 struct ContainerCheck {
     request: CheckContainerRequest,
     holders: Vec<(NodeName, SocketAddr)>,
 }
 
 impl Api {
-    /// Rejects a task template with a new or changed container that can't start. Returns warnings otherwise.
+    /// Rejects a task template with a new or changed container that can't start. Returns warnings
+    /// otherwise.
     pub(super) async fn check_startable(
         &self,
         state: &State,
         name: &WorkloadName,
         template: &Template,
     ) -> Result<Vec<String>, Status> {
-        let checks: Vec<_> = template.containers.iter().map(|one| prepare_check(state, name, one)).collect();
+        let checks: Vec<_> =
+            template.containers.iter().map(|one| prepare_check(state, name, one)).collect();
         let responses = checks.into_iter().map(|check| async {
             let check = check?;
             self.charge(AGENT_CALL_COST).await;
@@ -65,8 +69,8 @@ impl Api {
         check_violations(violations).map(|()| warnings)
     }
 
-    /// Asks the nodes that hold a container's image whether the container can start, with staggered (hedged)
-    /// requests. Returns the first successful response.
+    /// Asks the nodes that hold a container's image whether the container can start, with staggered
+    /// (hedged) requests. Returns the first successful response.
     async fn query_holders(
         &self,
         ContainerCheck { request, holders }: ContainerCheck,
@@ -82,32 +86,43 @@ impl Api {
         loop {
             match requests.next().await? {
                 Ok(response) => return Some(response.into_inner()),
-                Err(status) => tracing::debug!("a node failed to check a container: {}", status.message()),
+                Err(status) => {
+                    tracing::debug!("a node failed to check a container: {}", status.message())
+                }
             }
         }
     }
 }
 
 fn unchecked() -> CheckContainerResponse {
-    let warning = "no node with the image has responded, so it wasn't checked that the container can start";
+    let warning =
+        "no node with the image has responded, so it wasn't checked that the container can start";
     CheckContainerResponse { warnings: vec![warning.into()], ..CheckContainerResponse::default() }
 }
 
-/// Prepares the request that asks a node whether a container can start. Returns `None` if the container is
-/// unchanged or no ready node has its image.
-fn prepare_check(state: &State, name: &WorkloadName, container: &Container) -> Option<ContainerCheck> {
-    let is_known =
-        state.workload(name).is_some_and(|workload| workload.spec.template.containers.contains(container));
+/// Prepares the request that asks a node whether a container can start. Returns `None` if the
+/// container is unchanged or no ready node has its image.
+fn prepare_check(
+    state: &State,
+    name: &WorkloadName,
+    container: &Container,
+) -> Option<ContainerCheck> {
+    let is_known = state
+        .workload(name)
+        .is_some_and(|workload| workload.spec.template.containers.contains(container));
     let image = state.image(&container.image).filter(|_| !is_known)?;
     let holders = image.holders.iter().filter_map(|holder| state.node(holder));
     // Skip hollow nodes: they report no kernel, and nothing listens at their address.
     let able = holders.filter(|node| node.is_ready() && !node.info.capabilities.kernel.is_empty());
-    let holders: Vec<_> =
-        able.take(CHECK_NODES_MAX).map(|node| (node.name.clone(), node.info.peer_address)).collect();
+    let holders: Vec<_> = able
+        .take(CHECK_NODES_MAX)
+        .map(|node| (node.name.clone(), node.info.peer_address))
+        .collect();
     if holders.is_empty() {
         return None;
     }
 
-    let request = CheckContainerRequest { container: to_json(container), digest: image.digest.clone() };
+    let request =
+        CheckContainerRequest { container: to_json(container), digest: image.digest.clone() };
     Some(ContainerCheck { request, holders })
 }

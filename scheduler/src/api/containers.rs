@@ -1,10 +1,10 @@
-//! `ContainerService`. Every call is forwarded to the agent on the task's node. When the client or the agent
-//! disconnects, the other one's stream is dropped.
+//! `ContainerService`. Every call is forwarded to the agent on the task's node. When the client or
+//! the agent disconnects, the other one's stream is dropped.
 
-use super::Api;
-use super::error::{invalid, missing};
-use super::stream::{ResponseStream, forward_until_error, prepend};
-use crate::cluster::RpcResult;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
 use dray_api::Object;
 use dray_api::manifest::DOCUMENTS_MAX;
 use dray_linux::clock::unix_ms;
@@ -15,12 +15,14 @@ use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::State;
 use futures::{StreamExt, stream};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
-use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 use wire::container_service_server::ContainerService;
 use wire::exec_request::Message::Start;
+
+use super::Api;
+use super::error::{invalid, missing};
+use super::stream::{ResponseStream, forward_until_error, prepend};
+use crate::cluster::RpcResult;
 
 /// Timeout for fetching container statistics from one node.
 const STATS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -40,13 +42,17 @@ impl ContainerService for Api {
         self.stream_logs(request.into_inner()).await
     }
 
-    async fn exec(&self, request: Request<Streaming<wire::ExecRequest>>) -> RpcResult<Self::ExecStream> {
+    async fn exec(
+        &self,
+        request: Request<Streaming<wire::ExecRequest>>,
+    ) -> RpcResult<Self::ExecStream> {
         let mut input = request.into_inner();
         let first = input.message().await?.ok_or_else(|| missing("start"))?;
         let Some(Start(start)) = &first.message else { return Err(missing("start")) };
-        // Keep the arguments out of the audit event: they may contain passwords. So may a first word such as
-        // `PGPASSWORD=x`, or a whole command in quotes.
-        let first_word = start.command.first().and_then(|word| word.split([' ', '\t', '\n', '=']).next());
+        // Keep the arguments out of the audit event: they may contain passwords. So may a first
+        // word such as `PGPASSWORD=x`, or a whole command in quotes.
+        let first_word =
+            start.command.first().and_then(|word| word.split([' ', '\t', '\n', '=']).next());
         let program = first_word.unwrap_or_default().to_owned();
         let agent = self.connect_audited(&start.task, "Exec", program).await?;
         agent.relay(agent.peer().exec(prepend(first, input)).await)
@@ -58,14 +64,17 @@ impl ContainerService for Api {
     ) -> RpcResult<Self::ForwardStream> {
         let mut input = request.into_inner();
         let first = input.message().await?.and_then(|first| first.message);
-        let Some(wire::forward_request::Message::Start(start)) = first else { return Err(missing("start")) };
+        let Some(wire::forward_request::Message::Start(start)) = first else {
+            return Err(missing("start"));
+        };
         if start.to.parse::<Ipv4Addr>().is_err() {
             self.check_object(&format!("task/{}", start.to))?;
         }
         let task = self.read(|state| resolve_task(state, &start.to)).await??.to_string();
         let agent = self.connect_audited(&task, "Forward", format!("port {}", start.port)).await?;
         let start = wire::ForwardStart { to: task, ..start };
-        let first = wire::ForwardRequest { message: Some(wire::forward_request::Message::Start(start)) };
+        let first =
+            wire::ForwardRequest { message: Some(wire::forward_request::Message::Start(start)) };
         agent.relay(agent.peer().forward(prepend(first, input)).await)
     }
 
@@ -78,11 +87,15 @@ impl ContainerService for Api {
         let Some(wire::attach_request::Message::Start(start)) = &first.message else {
             return Err(missing("start"));
         };
-        let agent = self.connect_audited(&start.task, "Attach", "to stdin and stdout".into()).await?;
+        let agent =
+            self.connect_audited(&start.task, "Attach", "to stdin and stdout".into()).await?;
         agent.relay(agent.containers().attach(prepend(first, input)).await)
     }
 
-    async fn copy_out(&self, request: Request<wire::CopyOutRequest>) -> RpcResult<Self::CopyOutStream> {
+    async fn copy_out(
+        &self,
+        request: Request<wire::CopyOutRequest>,
+    ) -> RpcResult<Self::CopyOutStream> {
         let wire::CopyOutRequest { task, path, .. } = request.get_ref();
         let agent = self.connect_audited(task, "CopyOut", path.clone()).await?;
         agent.relay(agent.containers().copy_out(request.into_inner()).await)
@@ -107,7 +120,8 @@ impl ContainerService for Api {
         let may_see_secrets = self.has_role(Role::Operator, namespace::of(task));
         let agent = self.share_connection_to_task(task).await?;
 
-        let mut response = agent.unwrap_response(agent.containers().top(request.into_inner()).await)?;
+        let mut response =
+            agent.unwrap_response(agent.containers().top(request.into_inner()).await)?;
         if !may_see_secrets {
             for process in &mut response.items {
                 process.command.clone_from(&process.program);
@@ -126,8 +140,9 @@ impl ContainerService for Api {
             self.check_object(&format!("task/{name}"))?;
         }
         let by_node = self.read(|state| running_by_node(state, names, visible.as_ref())).await??;
-        let mut responses =
-            stream::iter(by_node).map(|tasks| self.stats_of_node(tasks)).buffer_unordered(STATS_NODES_MAX);
+        let mut responses = stream::iter(by_node)
+            .map(|tasks| self.stats_of_node(tasks))
+            .buffer_unordered(STATS_NODES_MAX);
         let mut all = wire::StatsResponse::default();
         while let Some(response) = responses.next().await {
             match response {
@@ -162,44 +177,56 @@ impl ContainerService for Api {
 impl Api {
     /// Fetches statistics for the named tasks, which must all run on one node.
     async fn stats_of_node(&self, names: Vec<String>) -> Result<wire::StatsResponse, Status> {
-        let agent = self.share_connection_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
-        let response =
-            tokio::time::timeout(STATS_TIMEOUT, agent.containers().stats(wire::StatsRequest { names })).await;
-        let timed_out = |_| Err(Status::deadline_exceeded("timed out fetching container statistics"));
+        let agent =
+            self.share_connection_to_task(names.first().ok_or_else(|| missing("names"))?).await?;
+        let response = tokio::time::timeout(
+            STATS_TIMEOUT,
+            agent.containers().stats(wire::StatsRequest { names }),
+        )
+        .await;
+        let timed_out =
+            |_| Err(Status::deadline_exceeded("timed out fetching container statistics"));
         agent.unwrap_response(response.unwrap_or_else(timed_out))
     }
 }
 
-/// Resolves a name or IP address to a task. For a workload name or service IP, picks one of the ready tasks.
+/// Resolves a name or IP address to a task. For a workload name or service IP, picks one of the
+/// ready tasks.
 fn resolve_task(state: &State, to: &str) -> Result<TaskId, Status> {
     let ip = to.parse::<Ipv4Addr>().ok();
-    let is_meant =
-        |workload: &&Workload| workload.name.as_str() == to || ip.is_some() && workload.service_ip == ip;
+    let is_meant = |workload: &&Workload| {
+        workload.name.as_str() == to || ip.is_some() && workload.service_ip == ip
+    };
     if let Some(workload) = state.workloads().values().map(AsRef::as_ref).find(is_meant) {
         let ready: Vec<&Task> =
             state.tasks_of(&workload.name).filter(|task| task.observed.is_ready()).collect();
         // Approximate round robin.
         let turn = usize::try_from(unix_ms()).unwrap_or_default().checked_rem(ready.len());
-        let none = || Reason::TaskNotRunning.status(format!("workload {} has no ready tasks", workload.name));
+        let none = || {
+            Reason::TaskNotRunning.status(format!("workload {} has no ready tasks", workload.name))
+        };
         return turn.map(|turn| ready[turn].id.clone()).ok_or_else(none);
     }
     let Some(ip) = ip else {
-        return to.parse().map_err(|_| Reason::NotFound.status(format!("workload or task {to} not found")));
+        return to
+            .parse()
+            .map_err(|_| Reason::NotFound.status(format!("workload or task {to} not found")));
     };
     let task = state.tasks().values().find(|task| task.ip == ip).map(|task| task.id.clone());
     task.ok_or_else(|| Reason::NotFound.status(format!("no task has the IP address {ip}")))
 }
 
-/// Resolves task and workload names to running tasks, grouped by node. No names means all in the `visible`
-/// namespaces.
+/// Resolves task and workload names to running tasks, grouped by node. No names means all in the
+/// `visible` namespaces.
 fn running_by_node(
     state: &State,
     names: &[String],
     visible: Option<&BTreeSet<String>>,
 ) -> Result<Vec<Vec<String>>, Status> {
     let named: BTreeSet<&str> = names.iter().map(String::as_str).collect();
-    let is_named =
-        |task: &Task| named.contains(task.id.workload.as_str()) || named.contains(&*task.id.to_string());
+    let is_named = |task: &Task| {
+        named.contains(task.id.workload.as_str()) || named.contains(&*task.id.to_string())
+    };
     let exists = |name: &String| {
         name.parse().is_ok_and(|name| state.workload(&name).is_some())
             || name.parse().is_ok_and(|id| state.task(&id).is_some())

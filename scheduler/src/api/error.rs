@@ -1,15 +1,17 @@
 //! Maps errors to gRPC errors with their reasons.
 
-use crate::raft::error::{InitializeError, ProposeError, ReadError};
+use std::fmt::Display;
+use std::str::FromStr;
+
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
 use dray_proto::status::{Reason, agent_error_message, not_leader, with_message};
 use dray_scheduler_core::Refusal;
 use dray_scheduler_core::membership::MembershipError;
 use dray_scheduler_core::trust::TrustError;
-use std::fmt::Display;
-use std::str::FromStr;
 use tonic::Status;
+
+use crate::raft::error::{InitializeError, ProposeError, ReadError};
 
 /// Converts a command's `Refusal` to a gRPC error.
 pub fn refusal_status(refusal: Refusal) -> Status {
@@ -30,12 +32,13 @@ fn trust_reason(error: &TrustError) -> Reason {
     }
 }
 
-#[expect(clippy::too_many_lines, reason = "a table: one line for each kind of refusal")]
 fn reason(refusal: &Refusal) -> Reason {
     use Refusal as R;
     match refusal {
         R::Invalid { .. } | R::InvalidAttachTarget { .. } => Reason::InvalidField,
-        R::Transaction { refusals } => refusals.first().map_or(Reason::Conflict, |(_, first)| reason(first)),
+        R::Transaction { refusals } => {
+            refusals.first().map_or(Reason::Conflict, |(_, first)| reason(first))
+        }
         R::RequestIdReused { .. } => Reason::RequestIdReused,
         R::UnknownWorkload { .. }
         | R::UnknownTask { .. }
@@ -147,7 +150,10 @@ pub fn parse_field<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<
 }
 
 /// Parses an optional request field. An empty string means `None`.
-pub fn parse_optional<T: FromStr<Err: Display>>(text: &str, field: &str) -> Result<Option<T>, Status> {
+pub fn parse_optional<T: FromStr<Err: Display>>(
+    text: &str,
+    field: &str,
+) -> Result<Option<T>, Status> {
     if text.is_empty() { Ok(None) } else { parse_field(text, field).map(Some) }
 }
 
@@ -176,21 +182,26 @@ pub fn missing(field: &str) -> Status {
     invalid(field, "is required in the first message")
 }
 
-/// Copies a gRPC error from another process for forwarding to the client, prefixing its message with `from`.
+/// Copies a gRPC error from another process for forwarding to the client, prefixing its message
+/// with `from`.
 pub fn relayed(status: &Status, from: &str) -> Status {
     with_message(status, format!("{from}: {}", agent_error_message(status)))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::status::violations;
     use tonic::Code;
+
+    use super::*;
 
     #[test]
     fn refusal_status_keeps_reason_and_violations() {
         let unknown = refusal_status(Refusal::UnknownWorkload { name: "redis".parse().unwrap() });
-        assert_eq!((unknown.code(), Reason::of(&unknown)), (Code::NotFound, Some(Reason::NotFound)));
+        assert_eq!(
+            (unknown.code(), Reason::of(&unknown)),
+            (Code::NotFound, Some(Reason::NotFound))
+        );
         let field = Violation { field: "spec.replicas".into(), problem: "is too large".into() };
         let invalid = refusal_status(Refusal::Invalid { violations: vec![field] });
         assert_eq!(invalid.code(), Code::InvalidArgument);

@@ -1,17 +1,19 @@
 //! `EventService`. An event's name is its sequence number among all events ever recorded.
 
-use super::Api;
-use super::access::namespace_of;
-use super::kind::{Field, Kind, View, created, own_changes, reads, spelled};
+use std::sync::Arc;
+
 use dray_model::event::Event;
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::{Change, State};
 use imbl::OrdMap;
-use std::sync::Arc;
 use tonic::Status;
 use wire::event_service_server::EventService;
+
+use super::Api;
+use super::access::namespace_of;
+use super::kind::{Field, Kind, View, created, own_changes, reads, spelled};
 
 impl EventService for Api {
     reads! {

@@ -1,10 +1,9 @@
 //! `ImageService`. An imported image archive is streamed to one node, and
 //! the image is then recorded in the Raft log.
 
-use super::error::{missing, no_node, refusal_status, relayed};
-use super::kind::{Field, Kind, View, created, own_changes, reads};
-use super::{Api, WriteOptions, stream};
-use crate::cluster::RpcResult;
+use std::cmp::Reverse;
+use std::net::SocketAddr;
+
 use dray_api::Object;
 use dray_linux::clock::unix_ms;
 use dray_model::Node;
@@ -18,17 +17,21 @@ use dray_proto::v1 as wire;
 use dray_scheduler_core::command::ImportedImage;
 use dray_scheduler_core::{Change, Command, Op, Refusal, State, apply};
 use imbl::OrdMap;
-use std::cmp::Reverse;
-use std::net::SocketAddr;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 use wire::image_service_server::ImageService;
 use wire::import_image_request::Message::Start;
 
+use super::error::{missing, no_node, refusal_status, relayed};
+use super::kind::{Field, Kind, View, created, own_changes, reads};
+use super::{Api, WriteOptions, stream};
+use crate::cluster::RpcResult;
+
 /// Maximum number of container image names in one imported image archive.
 const IMPORTED_NAMES_MAX: usize = 1000;
 
-/// Maximum number of nodes that try to reach a container registry before it is considered unreachable.
+/// Maximum number of nodes that try to reach a container registry before it is considered
+/// unreachable.
 const NODES_TRIED_MAX: usize = 5;
 
 /// A node's name, and a gRPC client for its agent's `NodeImageService`.
@@ -46,12 +49,18 @@ impl ImageService for Api {
         watch_images(WatchImagesRequest) -> WatchImagesResponse in WatchImagesStream
     }
 
-    async fn pull_image(&self, request: Request<wire::PullImageRequest>) -> RpcResult<Self::PullImageStream> {
+    async fn pull_image(
+        &self,
+        request: Request<wire::PullImageRequest>,
+    ) -> RpcResult<Self::PullImageStream> {
         self.authorize_images([&request.get_ref().name], "").await?;
         self.pull(request.into_inner(), None).await.map(Response::new)
     }
 
-    async fn push_image(&self, request: Request<wire::PushImageRequest>) -> RpcResult<Self::PushImageStream> {
+    async fn push_image(
+        &self,
+        request: Request<wire::PushImageRequest>,
+    ) -> RpcResult<Self::PushImageStream> {
         self.authorize_images([&request.get_ref().name, &request.get_ref().target], "").await?;
         self.push(request.into_inner()).await.map(Response::new)
     }
@@ -73,14 +82,18 @@ impl ImageService for Api {
         let Some(Start(start)) = first.message.clone() else { return Err(missing("start")) };
         self.authorize_images(start.names.iter().chain([&start.name]), "").await?;
         let receiver = self.read(receiver).await?;
-        let (node, address) =
-            receiver.ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
+        let (node, address) = receiver
+            .ok_or_else(|| no_node("no node is ready to import the image; start a node agent"))?;
         let (messages, broken) = stream::forward_until_error(first, archive, |_| Ok(()));
         let response = self.agents.stream_client(&node, address)?.import_image(messages).await;
         let response = broken.finish(response, &node)?;
-        self.read(|state| check_names(state, &start, &response.images)).await?.map_err(|problem| {
-            Status::failed_precondition(format!("failed to import the archive: {node} returned {problem}"))
-        })?;
+        self.read(|state| check_names(state, &start, &response.images)).await?.map_err(
+            |problem| {
+                Status::failed_precondition(format!(
+                    "failed to import the archive: {node} returned {problem}"
+                ))
+            },
+        )?;
         let mut items = Vec::new();
         for image in response.images {
             items.push(self.announce(node.clone(), image, None).await?);
@@ -90,13 +103,15 @@ impl ImageService for Api {
 
     async fn tag_image(&self, request: Request<wire::TagImageRequest>) -> RpcResult<wire::Image> {
         let wire::TagImageRequest { name, target, validate_only } = request.into_inner();
-        self.authorize_images([&name, &target], WriteOptions::idempotent(validate_only).detail()).await?;
+        self.authorize_images([&name, &target], WriteOptions::idempotent(validate_only).detail())
+            .await?;
         let (image, (node, mut agent)) = self.holder(&name).await?;
         let tagged = StoredImage { reference: normalized(&target), ..image };
         if validate_only {
             return Ok(Response::new(unrecorded(tagged)));
         }
-        let tagged = agent.tag(tagged).await.map_err(|status| agent_error(&status, &node))?.into_inner();
+        let tagged =
+            agent.tag(tagged).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         self.announce_as(&target, node, tagged, None).await.map(Response::new)
     }
 
@@ -121,14 +136,19 @@ impl ImageService for Api {
     ) -> RpcResult<Self::ExportImageStream> {
         self.authorize_images([&request.get_ref().name], "").await?;
         let (image, (node, mut agent)) = self.holder(&request.get_ref().name).await?;
-        let chunks = agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
+        let chunks =
+            agent.export(image).await.map_err(|status| agent_error(&status, &node))?.into_inner();
         Ok(Response::new(stream::relay(chunks, node.to_string())))
     }
 
-    async fn delete_image(&self, request: Request<wire::DeleteImageRequest>) -> RpcResult<wire::Image> {
-        let wire::DeleteImageRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |reference| Op::DeleteImage {
-            reference,
+    async fn delete_image(
+        &self,
+        request: Request<wire::DeleteImageRequest>,
+    ) -> RpcResult<wire::Image> {
+        let wire::DeleteImageRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |reference| {
+            Op::DeleteImage { reference }
         })
         .await
     }
@@ -140,8 +160,11 @@ impl Api {
         names: impl IntoIterator<Item = &String>,
         detail: &str,
     ) -> Result<(), Status> {
-        let objects: Vec<_> =
-            names.into_iter().filter(|name| !name.is_empty()).map(|name| format!("image/{name}")).collect();
+        let objects: Vec<_> = names
+            .into_iter()
+            .filter(|name| !name.is_empty())
+            .map(|name| format!("image/{name}"))
+            .collect();
         self.authorize(&objects, detail).await
     }
 
@@ -152,7 +175,10 @@ impl Api {
     }
 
     /// Looks up a container image and the ready nodes that hold it. Fails if there is no such node.
-    pub(super) async fn holders(&self, reference: &str) -> Result<(StoredImage, Vec<ImageAgent>), Status> {
+    pub(super) async fn holders(
+        &self,
+        reference: &str,
+    ) -> Result<(StoredImage, Vec<ImageAgent>), Status> {
         let reference = normalized(reference);
         let find = |state: &State| {
             let unknown = || refusal_status(Refusal::UnknownImage { reference: reference.clone() });
@@ -168,7 +194,8 @@ impl Api {
         self.read(find).await?
     }
 
-    /// Returns gRPC clients for the container image service of the first `NODES_TRIED_MAX` of `nodes`.
+    /// Returns gRPC clients for the container image service of the first `NODES_TRIED_MAX` of
+    /// `nodes`.
     pub(super) fn image_agents<'a>(
         &self,
         nodes: impl IntoIterator<Item = &'a Node>,
@@ -179,8 +206,9 @@ impl Api {
         nodes.into_iter().take(NODES_TRIED_MAX).map(agent).collect()
     }
 
-    /// Records in the Raft log a container image that `node` created, under the name the user requested.
-    /// Rejects any other name, because the node could otherwise overwrite arbitrary images.
+    /// Records in the Raft log a container image that `node` created, under the name the user
+    /// requested. Rejects any other name, because the node could otherwise overwrite arbitrary
+    /// images.
     pub(super) async fn announce_as(
         &self,
         wanted: &str,
@@ -189,7 +217,8 @@ impl Api {
         pulled_for: Option<String>,
     ) -> Result<wire::Image, Status> {
         if image.reference != normalized(wanted) {
-            let message = format!("{node} returned image {:?} instead of {wanted}", image.reference);
+            let message =
+                format!("{node} returned image {:?} instead of {wanted}", image.reference);
             return Err(Status::internal(message));
         }
         self.announce(node, image, pulled_for).await
@@ -205,7 +234,11 @@ impl Api {
         // Validate the node's response like an image report.
         let reference = image.reference.clone();
         let digest = image.digest.clone();
-        ImageReport::try_from(dray_proto::internal::ImageReport { reference, digest, ..Default::default() })?;
+        ImageReport::try_from(dray_proto::internal::ImageReport {
+            reference,
+            digest,
+            ..Default::default()
+        })?;
 
         let bytes = image.size_bytes.saturating_add(image.unpacked_bytes);
         let op = Op::ImportImage(ImportedImage {
@@ -257,31 +290,39 @@ impl Kind for wire::Image {
 }
 
 /// Converts an image that the cluster has no record of under this name.
-pub(super) fn unrecorded(StoredImage { reference, digest, size_bytes, .. }: StoredImage) -> wire::Image {
+pub(super) fn unrecorded(
+    StoredImage { reference, digest, size_bytes, .. }: StoredImage,
+) -> wire::Image {
     wire::Image { digest, size_bytes, ..wire::Image::named(reference) }
 }
 
-/// Checks the container image names that a node found in an imported archive, and rejects those that the user
-/// didn't request. Otherwise the node could overwrite arbitrary images.
-fn check_names(state: &State, start: &wire::ImportImageStart, images: &[StoredImage]) -> Result<(), String> {
+/// Checks the container image names that a node found in an imported archive, and rejects those
+/// that the user didn't request. Otherwise the node could overwrite arbitrary images.
+fn check_names(
+    state: &State,
+    start: &wire::ImportImageStart,
+    images: &[StoredImage],
+) -> Result<(), String> {
     if images.len() > IMPORTED_NAMES_MAX {
         return Err(format!("more than {IMPORTED_NAMES_MAX} images"));
     }
-    let names = if start.name.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.name) };
+    let names =
+        if start.name.is_empty() { &start.names[..] } else { std::slice::from_ref(&start.name) };
     let is_allowed = |image: &&StoredImage| match names {
         [] => state.images().get(&image.reference).is_none_or(|known| known.digest == image.digest),
         names => names.iter().any(|name| normalized(name) == image.reference),
     };
     match images.iter().find(|image| !is_allowed(image)) {
-        Some(other) => {
-            Err(format!("the unexpected image name {:?}; specify the name with --name", other.reference))
-        }
+        Some(other) => Err(format!(
+            "the unexpected image name {:?}; specify the name with --name",
+            other.reference
+        )),
         None => Ok(()),
     }
 }
 
-/// Converts a node agent's gRPC error for the API client, turning `Unimplemented` into advice to upgrade the
-/// agent.
+/// Converts a node agent's gRPC error for the API client, turning `Unimplemented` into advice to
+/// upgrade the agent.
 pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
     if status.code() != Code::Unimplemented {
         return relayed(status, node.as_str());
@@ -295,15 +336,21 @@ pub(super) fn agent_error(status: &Status, node: &NodeName) -> Status {
 /// state. Returns one warning per image.
 pub(super) fn assume_pulled(state: &mut State, template: &Template) -> Vec<String> {
     let mut warnings = Vec::new();
-    let Some(node) = state.ready_nodes().next().map(|node| node.name.clone()) else { return warnings };
-    for container in
-        template.containers.iter().filter(|container| container.image_pull_policy != PullPolicy::Never)
+    let Some(node) = state.ready_nodes().next().map(|node| node.name.clone()) else {
+        return warnings;
+    };
+    for container in template
+        .containers
+        .iter()
+        .filter(|container| container.image_pull_policy != PullPolicy::Never)
     {
         let reference = container.image.clone();
         if state.image(&reference).is_none() {
-            warnings
-                .push(format!("image {reference} would be pulled; a dry run does not check that it exists"));
-            let digest = reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
+            warnings.push(format!(
+                "image {reference} would be pulled; a dry run does not check that it exists"
+            ));
+            let digest =
+                reference.split_once('@').map_or("unknown", |(_, digest)| digest).to_owned();
             let op = Op::ImportImage(ImportedImage {
                 node: node.clone(),
                 reference,
@@ -322,13 +369,17 @@ pub(super) fn receiver(state: &State) -> Option<(NodeName, SocketAddr)> {
     receivers(state).first().map(|node| (node.name.clone(), node.info.peer_address))
 }
 
-/// Returns the ready nodes as candidates for storing a new container image, most free memory first. Cordoned
-/// nodes may have a full disk and sort after the others. Hollow nodes (simulated, for scalability tests) sort
-/// last.
+/// Returns the ready nodes as candidates for storing a new container image, most free memory first.
+/// Cordoned nodes may have a full disk and sort after the others. Hollow nodes (simulated, for
+/// scalability tests) sort last.
 pub(super) fn receivers(state: &State) -> Vec<&Node> {
     let mut ready: Vec<&Node> = state.ready_nodes().collect();
     ready.sort_by_cached_key(|node| {
-        (node.info.capabilities.kernel.is_empty(), node.cordoned, Reverse(state.free(node).memory_bytes))
+        (
+            node.info.capabilities.kernel.is_empty(),
+            node.cordoned,
+            Reverse(state.free(node).memory_bytes),
+        )
     });
     ready
 }

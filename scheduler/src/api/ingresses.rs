@@ -1,7 +1,7 @@
 //! `IngressService`.
 
-use super::Api;
-use super::kind::{Kind, View, reads, render_conditions};
+use std::collections::BTreeSet;
+
 use dray_model::object::key;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
@@ -9,9 +9,11 @@ use dray_scheduler_core::ingress::{self, Site};
 use dray_scheduler_core::state::IngressHost;
 use dray_scheduler_core::{Change, Refusal, State};
 use imbl::OrdMap;
-use std::collections::BTreeSet;
 use tonic::Status;
 use wire::ingress_service_server::IngressService;
+
+use super::Api;
+use super::kind::{Kind, View, reads, render_conditions};
 
 #[tonic::async_trait]
 impl IngressService for Api {
@@ -71,7 +73,9 @@ impl Kind for wire::Ingress {
             owner: site.namespace.into(),
             paths: routes.collect(),
             address: floating_ip.map(|ip| ip.address.to_string()).unwrap_or_default(),
-            expires_at: certificate.as_ref().and_then(|certificate| from_ms(certificate.expires_ms)),
+            expires_at: certificate
+                .as_ref()
+                .and_then(|certificate| from_ms(certificate.expires_ms)),
             issuer: certificate.map(|certificate| certificate.issuer).unwrap_or_default(),
             conditions: render_conditions(vec![site.condition(view.now_ms)]),
         }

@@ -1,10 +1,6 @@
-//! `JoinService`, which anybody can call. Nothing is proposed before the caller has shown a token's secret.
+//! `JoinService`, which anybody can call. Nothing is proposed before the caller has shown a token's
+//! secret.
 
-use super::error::{invalid, parse_field, refusal_status};
-use super::trust::addresses;
-use super::{Api, SHORT_REQUEST_BYTES_MAX, WriteOptions};
-use crate::cluster::RpcResult;
-use crate::cluster::trust::Renewer;
 use dray_model::NodeName;
 use dray_pki::authority::requested_key;
 use dray_pki::join::identify;
@@ -18,7 +14,14 @@ use dray_scheduler_core::{Op, State};
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
-/// Maximum number of calls with an unknown token that wait for this scheduler to catch up with the leader.
+use super::error::{invalid, parse_field, refusal_status};
+use super::trust::addresses;
+use super::{Api, SHORT_REQUEST_BYTES_MAX, WriteOptions};
+use crate::cluster::RpcResult;
+use crate::cluster::trust::Renewer;
+
+/// Maximum number of calls with an unknown token that wait for this scheduler to catch up with the
+/// leader.
 const CATCH_UPS_MAX: usize = 16;
 
 pub(super) struct Joins {
@@ -42,15 +45,18 @@ impl JoinService for Joins {
             token.cloned().ok_or_else(|| refusal_status(TrustError::UnknownToken.into()))
         };
         if cluster.handle().view(find).is_err() {
-            let busy = |_| Reason::Overloaded.status("too many joins with unknown tokens; try again");
+            let busy =
+                |_| Reason::Overloaded.status("too many joins with unknown tokens; try again");
             let _permit = self.catch_ups.try_acquire().map_err(busy)?;
             find(&self.api.snapshot().await?)?;
         }
         let node: NodeName = parse_field(&name, "name")?;
-        let key = requested_key(&request).map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
+        let key = requested_key(&request)
+            .map_err(|_| invalid("request", "must be signed by a P-256 key"))?;
         let join = TrustChange::Join { token: id.clone(), node: node.clone(), key: key.id() };
         let (state, _) = self.api.write(Op::ChangeTrust(join), WriteOptions::default()).await?;
-        let labels = state.trust().nodes.get(&node).map(|own| own.labels.clone()).unwrap_or_default();
+        let labels =
+            state.trust().nodes.get(&node).map(|own| own.labels.clone()).unwrap_or_default();
         let scheduler = find(&state)?.used_by.and_then(|used| used.scheduler_id);
         let scheduler = scheduler.map(|id| self.setup(&state, id)).transpose()?;
         if scheduler.is_some() && !scheduler_address.is_empty() {
@@ -77,12 +83,13 @@ impl JoinService for Joins {
 impl Joins {
     fn setup(&self, state: &State, id: u64) -> Result<SchedulerSetup, Status> {
         let cluster = &self.api.cluster;
-        let timing =
-            toml::to_string(&cluster.timing()).map_err(|error| Status::internal(error.to_string()))?;
+        let timing = toml::to_string(&cluster.timing())
+            .map_err(|error| Status::internal(error.to_string()))?;
         let cidr = state.cidr();
         let lifetime = humantime::format_duration(cluster.certificate_lifetime());
-        let settings =
-            format!("cluster_cidr = \"{cidr}\"\ncertificate_lifetime = \"{lifetime}\"\n[timing]\n{timing}");
+        let settings = format!(
+            "cluster_cidr = \"{cidr}\"\ncertificate_lifetime = \"{lifetime}\"\n[timing]\n{timing}"
+        );
         Ok(SchedulerSetup { id, cluster_key: cluster.vault().key().text(), settings })
     }
 }

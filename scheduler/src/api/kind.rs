@@ -1,12 +1,15 @@
 //! What every kind of object supports: get, list and wait, and writes that return the object.
 //!
-//! A kind implements [`Kind`] in its own file, and gets its read calls from [`reads!`]. Objects are rendered
-//! from a snapshot of the state, so a reader never holds the lock that Raft needs.
+//! A kind implements [`Kind`] in its own file, and gets its read calls from [`reads!`]. Objects are
+//! rendered from a snapshot of the state, so a reader never holds the lock that Raft needs.
 
-use super::error::{invalid, parse_field};
-use super::{Api, WriteOptions};
-use crate::access::auth::denied;
-use crate::cluster::{RpcResult, STALENESS_MAX};
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::marker::PhantomData;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::str::FromStr;
+use std::time::Duration;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use dray_api::Object;
@@ -20,18 +23,18 @@ use dray_scheduler_core::hash::digest;
 use dray_scheduler_core::place::waiting::PendingReasons;
 use dray_scheduler_core::{Change, Op, State};
 use imbl::OrdMap;
-use std::collections::BTreeSet;
-use std::fmt::Display;
-use std::marker::PhantomData;
-use std::ops::Bound::{Excluded, Unbounded};
-use std::str::FromStr;
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::{Response, Status};
 
+use super::error::{invalid, parse_field};
+use super::{Api, WriteOptions};
+use crate::access::auth::denied;
+use crate::cluster::{RpcResult, STALENESS_MAX};
+
 const PAGE_SIZE_DEFAULT: u32 = 500;
 const PAGE_SIZE_MAX: u32 = 5000;
-/// A page ends once it has this size, so that it fits the 4 MiB that gRPC clients accept by default.
+/// A page ends once it has this size, so that it fits the 4 MiB that gRPC clients accept by
+/// default.
 const PAGE_BYTES_MAX: usize = 2 << 20;
 /// A tenant can leave the page of each open call unread.
 const TENANT_PAGE_BYTES_MAX: usize = 128 << 10;
@@ -65,12 +68,14 @@ pub(super) trait Kind: Object + Send + Sync {
     /// Whether the kind's objects are in namespaces.
     const IS_NAMESPACED: bool = true;
 
-    /// Whether objects never change, and expire without a change. A watch then remembers nothing about them.
+    /// Whether objects never change, and expire without a change. A watch then remembers nothing
+    /// about them.
     const IS_APPEND_ONLY: bool = false;
 
     fn table(state: &State) -> &OrdMap<Self::Id, Self::Record>;
 
-    /// Returns the change that the state machine reports for the object, which also identifies its etag.
+    /// Returns the change that the state machine reports for the object, which also identifies its
+    /// etag.
     fn change(id: &Self::Id) -> Change;
 
     /// Returns the objects whose message may differ after `changes`.
@@ -89,7 +94,8 @@ pub(super) trait Kind: Object + Send + Sync {
         id.to_string()
     }
 
-    /// Returns the namespace of an object of a namespaced kind, or `None` if it concerns all of them.
+    /// Returns the namespace of an object of a namespaced kind, or `None` if it concerns all of
+    /// them.
     fn namespace(_: &State, id: &Self::Id) -> Option<String> {
         Some(namespace::of(&Self::name_of(id)).into())
     }
@@ -103,7 +109,8 @@ pub(super) trait Kind: Object + Send + Sync {
         &NO_LABELS
     }
 
-    /// Whether the object's message can change after the given time without being [`Kind::affected`].
+    /// Whether the object's message can change after the given time without being
+    /// [`Kind::affected`].
     fn is_volatile(_: &State, _: &Self::Record, _since_ms: u64) -> bool {
         false
     }
@@ -124,7 +131,12 @@ pub(super) struct View<'a> {
 
 impl<'a> View<'a> {
     pub(super) fn new(api: &'a Api, state: &'a State) -> View<'a> {
-        View { api, state, now_ms: api.cluster.handle().now_ms(state), reasons: PendingReasons::new(state) }
+        View {
+            api,
+            state,
+            now_ms: api.cluster.handle().now_ms(state),
+            reasons: PendingReasons::new(state),
+        }
     }
 
     pub(super) fn find<K: Kind>(&mut self, id: &K::Id) -> Option<K> {
@@ -172,10 +184,13 @@ impl<K: Kind> Selection<K> {
         Ok(Selection { labels, namespaces, filter, visible: None, kind: PhantomData })
     }
 
-    /// Hides what the caller may not see. Asking only for such namespaces is an error, and not an empty list.
+    /// Hides what the caller may not see. Asking only for such namespaces is an error, and not an
+    /// empty list.
     pub(super) fn restrict(self, api: &Api) -> Result<Selection<K>, Status> {
         let visible = api.namespaces();
-        if visible.as_ref().is_some_and(|own| !own.iter().any(|name| self.namespaces.admits(NAMESPACE, name)))
+        if visible
+            .as_ref()
+            .is_some_and(|own| !own.iter().any(|name| self.namespaces.admits(NAMESPACE, name)))
         {
             let user = api.user().unwrap_or_default();
             let own = Vec::from_iter(visible.unwrap_or_default());
@@ -227,7 +242,8 @@ impl<K: Kind> Selection<K> {
 
     /// Returns the token of the page after `last`. Its checksum ties it to this kind and selection.
     fn token(&self, last: &str) -> String {
-        let checksum = digest(format!("{}\0{}\0{}\0{last}", K::NAME, self.labels, self.filter).as_bytes());
+        let checksum =
+            digest(format!("{}\0{}\0{}\0{last}", K::NAME, self.labels, self.filter).as_bytes());
         BASE64.encode([&checksum.to_le_bytes(), last.as_bytes()].concat())
     }
 
@@ -236,22 +252,28 @@ impl<K: Kind> Selection<K> {
         if token.is_empty() {
             return Ok(None);
         }
-        let last =
-            BASE64.decode(token).ok().and_then(|bytes| String::from_utf8(bytes.get(8..)?.to_vec()).ok());
+        let last = BASE64
+            .decode(token)
+            .ok()
+            .and_then(|bytes| String::from_utf8(bytes.get(8..)?.to_vec()).ok());
         let id = last.filter(|last| self.token(last) == token).and_then(|last| last.parse().ok());
-        id.map(Some).ok_or_else(|| invalid("page_token", "is not a token of this list with these selectors"))
+        id.map(Some).ok_or_else(|| {
+            invalid("page_token", "is not a token of this list with these selectors")
+        })
     }
 }
 
 /// Parses a selector that is small enough to be matched against every object.
 fn parse_selector(text: &str, field: &str) -> Result<Selector, Status> {
-    let is_short = text.len() <= SELECTOR_BYTES_MAX && text.matches(',').count() < SELECTOR_VALUES_MAX;
+    let is_short =
+        text.len() <= SELECTOR_BYTES_MAX && text.matches(',').count() < SELECTOR_VALUES_MAX;
     let selector = is_short.then(|| parse_field::<Selector>(text, field)).transpose()?;
     selector.filter(|selector| selector.keys().count() <= SELECTOR_KEYS_MAX).ok_or_else(|| {
         invalid(
             field,
             format!(
-                "must have at most {SELECTOR_KEYS_MAX} requirements and {SELECTOR_VALUES_MAX} short values"
+                "must have at most {SELECTOR_KEYS_MAX} requirements and {SELECTOR_VALUES_MAX} \
+                 short values"
             ),
         )
     })
@@ -301,7 +323,8 @@ impl Api {
         let mut last = None;
         for (id, record) in selection.records(&state, after) {
             if items.len() >= size as usize || bytes >= bytes_max {
-                next = last.map(|last: &K::Id| selection.token(&last.to_string())).unwrap_or_default();
+                next =
+                    last.map(|last: &K::Id| selection.token(&last.to_string())).unwrap_or_default();
                 break;
             }
             let object: K = view.render(id, record);
@@ -336,7 +359,11 @@ impl Api {
             let turn = self.turn().await;
             let checking = Instant::now();
             let Some((object, is_volatile)) = self.find_with_volatility::<K>(&id) else {
-                return if is_deletion { Ok(Response::new(K::named(name))) } else { Err(K::not_found(id)) };
+                return if is_deletion {
+                    Ok(Response::new(K::named(name)))
+                } else {
+                    Err(K::not_found(id))
+                };
             };
             let verdict = match object.condition(condition) {
                 Some(found) => judge(&object, found),
@@ -350,7 +377,8 @@ impl Api {
                     return Err(Reason::ConditionFailed.status(format!("{subject}: {why}")));
                 }
                 Verdict::Pending(why) if started.elapsed() >= timeout => {
-                    let message = format!("timed out waiting for {subject} to be {condition}: {why}");
+                    let message =
+                        format!("timed out waiting for {subject} to be {condition}: {why}");
                     return Err(Reason::WaitTimeout.status(message));
                 }
                 Verdict::Pending(_) => {}
@@ -371,14 +399,16 @@ impl Api {
         }
     }
 
-    /// Returns an object from this scheduler's state, and whether it can change without a log entry.
+    /// Returns an object from this scheduler's state, and whether it can change without a log
+    /// entry.
     fn find_with_volatility<K: Kind>(&self, id: &K::Id) -> Option<(K, bool)> {
         let state = self.stale_snapshot();
         let mut view = View::new(self, &state);
         Some((view.find(id)?, K::is_volatile(&state, K::table(&state).get(id)?, view.now_ms)))
     }
 
-    /// Writes to one object, provided that it has `etag` if that is set. Returns the object afterwards.
+    /// Writes to one object, provided that it has `etag` if that is set. Returns the object
+    /// afterwards.
     pub(super) async fn update<K: Kind>(
         &self,
         name: &str,
@@ -387,11 +417,13 @@ impl Api {
         op: impl FnOnce(K::Id) -> Op,
     ) -> RpcResult<K> {
         let id = K::id(name)?;
-        let (state, _) = self.write(if_match(K::change(&id), etag, op(id.clone())), options).await?;
+        let (state, _) =
+            self.write(if_match(K::change(&id), etag, op(id.clone())), options).await?;
         self.written(&state, &id).map(Response::new)
     }
 
-    /// Like [`Api::update`], for a write that may remove the object. Then returns it as it was before.
+    /// Like [`Api::update`], for a write that may remove the object. Then returns it as it was
+    /// before.
     pub(super) async fn delete<K: Kind>(
         &self,
         name: &str,
@@ -401,14 +433,16 @@ impl Api {
     ) -> RpcResult<K> {
         let id = K::id(name)?;
         let before = self.find(&self.snapshot().await?, &id);
-        let (state, _) = self.write(if_match(K::change(&id), etag, op(id.clone())), options).await?;
+        let (state, _) =
+            self.write(if_match(K::change(&id), etag, op(id.clone())), options).await?;
         // On a retried request, the object is already deleted.
         Ok(Response::new(self.find(&state, &id).or(before).unwrap_or_else(|| K::named(name))))
     }
 
     /// Returns an object that was just written.
     pub(super) fn written<K: Kind>(&self, state: &State, id: &K::Id) -> Result<K, Status> {
-        let gone = || format!("the request succeeded, but {} was deleted right afterwards", K::change(id));
+        let gone =
+            || format!("the request succeeded, but {} was deleted right afterwards", K::change(id));
         self.find(state, id).ok_or_else(|| Reason::Conflict.status(gone()))
     }
 }
@@ -421,7 +455,10 @@ pub(super) fn if_match(object: Change, etag: &str, op: Op) -> Op {
 fn unknown_condition(object: &impl Object, condition: &str) -> Status {
     let known: Vec<&str> =
         object.conditions().iter().map(|known| known.r#type.as_str()).chain([DELETED]).collect();
-    invalid("condition", format!("unknown condition {condition:?}; the conditions are {}", known.join(", ")))
+    invalid(
+        "condition",
+        format!("unknown condition {condition:?}; the conditions are {}", known.join(", ")),
+    )
 }
 
 /// Returns the metadata that [`Kind::render`] sets.
@@ -448,7 +485,10 @@ pub(super) fn text(name: Option<&impl Display>) -> String {
 /// Converts a value to a protobuf enum, and returns it as JSON spells it, such as `backOff`.
 macro_rules! spelled {
     ($enum:ident, $value:expr) => {
-        dray_api::json::enum_value(concat!("dray.v1.", stringify!($enum)), wire::$enum::from($value).into())
+        dray_api::json::enum_value(
+            concat!("dray.v1.", stringify!($enum)),
+            wire::$enum::from($value).into(),
+        )
     };
 }
 pub(super) use spelled;
@@ -462,17 +502,17 @@ macro_rules! own_changes {
         ) -> std::collections::BTreeSet<Self::Id> {
             changes
                 .iter()
-                .filter_map(
-                    |change| if let Change::$variant(id) = change { Some(id.to_owned()) } else { None },
-                )
+                .filter_map(|change| {
+                    if let Change::$variant(id) = change { Some(id.to_owned()) } else { None }
+                })
                 .collect()
         }
     };
 }
 pub(super) use own_changes;
 
-/// Defines the calls that read a kind, inside the `impl` of its gRPC service. `async_trait` can't see into a
-/// macro, so they are written in the form that it expands to.
+/// Defines the calls that read a kind, inside the `impl` of its gRPC service. `async_trait` can't
+/// see into a macro, so they are written in the form that it expands to.
 macro_rules! reads {
     (
         $get:ident($Get:ident) -> $kind:ident,
@@ -527,7 +567,9 @@ mod tests {
         let token = tasks("node=a").token("db-7");
         assert_eq!(tasks("node=a").parse_token(&token).unwrap(), Some("db-7".parse().unwrap()));
         assert!(tasks("node=b").parse_token(&token).is_err());
-        assert!(Selection::<wire::Volume>::parse("", "node=a").unwrap().parse_token(&token).is_err());
+        assert!(
+            Selection::<wire::Volume>::parse("", "node=a").unwrap().parse_token(&token).is_err()
+        );
         for forged in ["x", "AAAA", &token[1..], &format!("{token}A")] {
             assert!(tasks("node=a").parse_token(forged).is_err(), "{forged}");
         }

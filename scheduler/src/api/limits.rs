@@ -1,22 +1,25 @@
 //! Refuses a request that would take too much memory to decode.
 
-use super::REQUEST_BYTES_MAX;
-use super::error::invalid;
-use crate::access::caller::Caller;
+use std::sync::Arc;
+
 use axum::body::to_bytes;
 use axum::extract::Request;
 use axum::response::Response;
 use dray_api::size::nested_messages;
 use dray_proto::v1::{ApplyRequest, ApplyWorkloadRequest};
-use std::sync::Arc;
 use tonic::Status;
+
+use super::REQUEST_BYTES_MAX;
+use super::error::invalid;
+use crate::access::caller::Caller;
 
 /// Maximum number of messages inside one request. Each takes up to a kilobyte.
 const MESSAGES_MAX: usize = 50_000;
 /// Size of the header that gRPC puts before a message: a flag and the message's length.
 const HEADER_BYTES: usize = 5;
 
-/// Checks the calls whose requests have lists of messages. Those of other callers than users are refused unread later.
+/// Checks the calls whose requests have lists of messages. Those of other callers than users are
+/// refused unread later.
 pub async fn check_request(request: Request) -> Result<Request, Response> {
     let count = match request.uri().path() {
         _ if request.extensions().get::<Arc<Caller>>().is_none() => return Ok(request),
@@ -26,7 +29,10 @@ pub async fn check_request(request: Request) -> Result<Request, Response> {
     };
     let (head, body) = request.into_parts();
     let too_large = |_| {
-        Status::out_of_range(format!("the request is incomplete or exceeds {} MiB", REQUEST_BYTES_MAX >> 20))
+        Status::out_of_range(format!(
+            "the request is incomplete or exceeds {} MiB",
+            REQUEST_BYTES_MAX >> 20
+        ))
     };
     let bytes = to_bytes(body, HEADER_BYTES + REQUEST_BYTES_MAX)
         .await

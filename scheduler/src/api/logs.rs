@@ -1,14 +1,16 @@
 //! Streams a container's log from its node, and follows it across restarts and migrations.
 
+use std::time::Duration;
+
+use dray_model::{NodeName, TaskId, TaskPhase};
+use dray_proto::status::root_cause;
+use dray_proto::v1::{LogsRequest, LogsResponse};
+use tonic::{Code, Status, Streaming};
+
 use super::Api;
 use super::error::{parse_field, relayed};
 use super::stream::{ResponseStream, Sender, produce};
 use crate::cluster::RpcResult;
-use dray_model::{NodeName, TaskId, TaskPhase};
-use dray_proto::status::root_cause;
-use dray_proto::v1::{LogsRequest, LogsResponse};
-use std::time::Duration;
-use tonic::{Code, Status, Streaming};
 
 /// Delay before looking for a followed log again, after its stream has ended.
 const REOPEN_DELAY: Duration = Duration::from_millis(200);
@@ -59,8 +61,8 @@ impl Api {
     }
 }
 
-/// Copies a log until its stream ends, and updates `request` to resume after it. Losing the node isn't an error
-/// while following.
+/// Copies a log until its stream ends, and updates `request` to resume after it. Losing the node
+/// isn't an error while following.
 async fn copy(
     (node, mut lines): OpenLog,
     request: &mut LogsRequest,

@@ -1,10 +1,7 @@
 //! `MaintenanceService`, and `ShutdownService`, with which a node drains itself.
 
-use super::error::{invalid, parse_field, refusal_status};
-use super::{Api, WriteOptions};
-use crate::access::auth;
-use crate::cluster::RpcResult;
-use crate::nodes::usage;
+use std::time::Duration;
+
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenanceSpec, MaintenanceStep};
 use dray_model::selector::Selector;
 use dray_proto::internal::shutdown_service_server::ShutdownService;
@@ -16,9 +13,14 @@ use dray_scheduler_core::maintenance::{
     Observation, blocker, order, scheduler_on, shutdown_progress, stopped_tasks,
 };
 use dray_scheduler_core::{Op, Refusal, State};
-use std::time::Duration;
 use tonic::{Request, Response, Status};
 use wire::maintenance_service_server::MaintenanceService;
+
+use super::error::{invalid, parse_field, refusal_status};
+use super::{Api, WriteOptions};
+use crate::access::auth;
+use crate::cluster::RpcResult;
+use crate::nodes::usage;
 
 const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_mins(30);
 const DEFAULT_CONNECTIONS_TIMEOUT: Duration = Duration::from_mins(5);
@@ -28,7 +30,10 @@ const LAG_MAX: u64 = 100;
 
 #[tonic::async_trait]
 impl MaintenanceService for Api {
-    async fn get_maintenance(&self, _: Request<wire::GetMaintenanceRequest>) -> RpcResult<wire::Maintenance> {
+    async fn get_maintenance(
+        &self,
+        _: Request<wire::GetMaintenanceRequest>,
+    ) -> RpcResult<wire::Maintenance> {
         render(&self.snapshot().await?).map(Response::new)
     }
 
@@ -43,14 +48,16 @@ impl MaintenanceService for Api {
         for name in &request.nodes {
             state.require_node(&parse_field(name, "nodes")?).map_err(refusal_status)?;
         }
-        let is_named =
-            |name: &str| request.nodes.is_empty() || request.nodes.iter().any(|named| named == name);
+        let is_named = |name: &str| {
+            request.nodes.is_empty() || request.nodes.iter().any(|named| named == name)
+        };
         let selected = state
             .nodes()
             .values()
             .filter(|node| is_named(node.name.as_str()) && selector.selects(&node.info.labels));
         let nodes = order(&state, selected.filter(|node| !node.deleting));
-        let start = Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
+        let start =
+            Op::Maintain(MaintenanceChange::Start { spec: spec.clone(), nodes: nodes.clone() });
         let seen = self.observe_for_maintenance(true).await;
         let check = move || {
             let blockers: Vec<_> =
@@ -61,10 +68,12 @@ impl MaintenanceService for Api {
             }
             (blockers, stopped)
         };
-        let (blockers, stopped) =
-            tokio::task::spawn_blocking(check).await.map_err(|error| Status::internal(error.to_string()))?;
+        let (blockers, stopped) = tokio::task::spawn_blocking(check)
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?;
         let wire::StartMaintenanceRequest { request_id, validate_only, .. } = request;
-        // A retry of the request that has started the maintenance finds its first node draining, or down.
+        // A retry of the request that has started the maintenance finds its first node draining, or
+        // down.
         let is_open = self.stale_snapshot().open_maintenance().is_some();
         if !validate_only
             && !is_open
@@ -72,9 +81,12 @@ impl MaintenanceService for Api {
         {
             return Err(refusal_status(Refusal::Maintenance { problem: problem.clone() }));
         }
-        let mut started = render(&self.write(start, WriteOptions { request_id, validate_only }).await?.0)?;
+        let mut started =
+            render(&self.write(start, WriteOptions { request_id, validate_only }).await?.0)?;
         if validate_only {
-            for ((machine, blocker), stopped) in started.machines.iter_mut().zip(blockers).zip(stopped) {
+            for ((machine, blocker), stopped) in
+                started.machines.iter_mut().zip(blockers).zip(stopped)
+            {
                 machine.blocker = blocker.unwrap_or_default();
                 machine.stopped_tasks = stopped.iter().map(ToString::to_string).collect();
             }
@@ -122,18 +134,21 @@ impl ShutdownService for Api {
             let op = Op::DrainWithin { node: node.clone(), within, is_shutdown: true };
             state = self.write(op, WriteOptions::default()).await?.0;
         }
-        let (ended, message) = shutdown_progress(&state, state.require_node(&node).map_err(refusal_status)?);
+        let (ended, message) =
+            shutdown_progress(&state, state.require_node(&node).map_err(refusal_status)?);
         Ok(Response::new(DrainSelfResponse { ended, message }))
     }
 }
 
 impl Api {
-    /// Asks the schedulers how they are. The loads matter only to the check of a machine's capacity.
+    /// Asks the schedulers how they are. The loads matter only to the check of a machine's
+    /// capacity.
     pub(crate) async fn observe_for_maintenance(&self, with_loads: bool) -> Observation {
         let applied = self.cluster.handle().view(State::applied);
         let statuses = self.cluster.statuses().await;
-        let healthy =
-            statuses.iter().filter(|status| status.reachable && status.applied + LAG_MAX >= applied);
+        let healthy = statuses
+            .iter()
+            .filter(|status| status.reachable && status.applied + LAG_MAX >= applied);
         Observation {
             leader: self.cluster.handle().status().leader.unwrap_or_default(),
             healthy: healthy.map(|status| status.id).collect(),
@@ -162,7 +177,10 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
             Some(MachineCommand::Shell(text.into()))
         }
         (false, _) => {
-            return Err(invalid("command", format!("must be text of at most {COMMAND_BYTES_MAX} bytes")));
+            return Err(invalid(
+                "command",
+                format!("must be text of at most {COMMAND_BYTES_MAX} bytes"),
+            ));
         }
         (true, _) => return Err(invalid("command", "can't be combined with `upgrade`")),
     };
@@ -186,9 +204,9 @@ fn read_spec(request: &wire::StartMaintenanceRequest) -> Result<MaintenanceSpec,
 
 /// Omits the command, which may have a password.
 fn render(state: &State) -> Result<wire::Maintenance, Status> {
-    let maintenance: &Maintenance = state
-        .maintenance()
-        .ok_or_else(|| refusal_status(Refusal::UnknownObject { key: "maintenance/latest".into() }))?;
+    let maintenance: &Maintenance = state.maintenance().ok_or_else(|| {
+        refusal_status(Refusal::UnknownObject { key: "maintenance/latest".into() })
+    })?;
     let current = maintenance.current();
     let machine = |name| {
         let step = match maintenance.pending.contains(name) {
@@ -200,12 +218,16 @@ fn render(state: &State) -> Result<wire::Maintenance, Status> {
             node: name.to_string(),
             step: step.into(),
             tasks: u32::try_from(state.tasks_on(name).count()).unwrap_or(u32::MAX),
-            scheduler: state.node(name).and_then(|node| scheduler_on(state, node)).unwrap_or_default(),
+            scheduler: state
+                .node(name)
+                .and_then(|node| scheduler_on(state, node))
+                .unwrap_or_default(),
             blocker: String::new(),
             stopped_tasks: Vec::new(),
         }
     };
-    let with_agent: Vec<u64> = state.nodes().values().filter_map(|node| scheduler_on(state, node)).collect();
+    let with_agent: Vec<u64> =
+        state.nodes().values().filter_map(|node| scheduler_on(state, node)).collect();
     Ok(wire::Maintenance {
         phase: wire::MaintenancePhase::from(maintenance.phase).into(),
         started_at: from_ms(maintenance.started_ms),

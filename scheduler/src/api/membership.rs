@@ -1,10 +1,7 @@
 //! Bootstraps a cluster, and adds and removes its schedulers.
 
-use super::error::parse_field;
-use super::{Api, WriteOptions};
-use crate::cluster::membership::{is_removal, timing_difference};
-use crate::cluster::upgrade_blocker;
-use crate::raft::error::ReadError;
+use std::net::SocketAddr;
+
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{InitializeRequest, VoterStatus};
@@ -12,13 +9,18 @@ use dray_proto::status::{Reason, cause};
 use dray_proto::v1 as wire;
 use dray_scheduler_core::membership::MembershipChange;
 use dray_scheduler_core::{ClusterVersion, Op};
-use std::net::SocketAddr;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::error::parse_field;
+use super::{Api, WriteOptions};
+use crate::cluster::membership::{is_removal, timing_difference};
+use crate::cluster::upgrade_blocker;
+use crate::raft::error::ReadError;
+
 impl Api {
-    /// Founds a cluster. This never happens automatically, because an empty data directory could also mean a replaced
-    /// machine or an unmounted disk.
+    /// Founds a cluster. This never happens automatically, because an empty data directory could
+    /// also mean a replaced machine or an unmounted disk.
     pub(super) async fn bootstrap(
         &self,
         request: wire::BootstrapClusterRequest,
@@ -30,12 +32,14 @@ impl Api {
             .iter()
             .next()
             .map(|(node, why)| format!("node {node} is trying to connect, but {why}"));
-        let scheduler =
-            self.cluster.other_cluster().map(|id| format!("cluster {id} has contacted this scheduler"));
+        let scheduler = self
+            .cluster
+            .other_cluster()
+            .map(|id| format!("cluster {id} has contacted this scheduler"));
         if let Some(sign) = node.or(scheduler).filter(|_| created && !request.force) {
             return Err(Reason::BootstrapRefused.status(format!(
-                "{sign}. Check that the schedulers' disks are mounted and see docs/recovery.md; --force bootstraps a new \
-                 cluster, which the nodes of the old one will not join"
+                "{sign}. Check that the schedulers' disks are mounted and see docs/recovery.md; \
+                 --force bootstraps a new cluster, which the nodes of the old one will not join"
             )));
         }
         self.audit_without_leader(request.validate_only).await?;
@@ -46,9 +50,12 @@ impl Api {
         Ok(wire::BootstrapClusterResponse { cluster_id: self.cluster.cluster_id(), created })
     }
 
-    /// Adds the scheduler at an address as a learner and sends it the state, or records a member's new address.
-    /// Returns its status.
-    pub(super) async fn add(&self, request: wire::AddSchedulerRequest) -> Result<VoterStatus, Status> {
+    /// Adds the scheduler at an address as a learner and sends it the state, or records a member's
+    /// new address. Returns its status.
+    pub(super) async fn add(
+        &self,
+        request: wire::AddSchedulerRequest,
+    ) -> Result<VoterStatus, Status> {
         let address: SocketAddr = parse_field(&request.address, "address")?;
         let own = self.cluster.local_status();
         if own.cluster_id.is_empty() {
@@ -60,7 +67,9 @@ impl Api {
             Err(why) if is_removal(&self.cluster, &why) => return Err(ReadError::Removed.into()),
             fetched => fetched.map_err(|why| unreachable(address, &why))?,
         };
-        if let Some(problem) = misfit(&own, &other, address, self.stale_snapshot().cluster_version()) {
+        if let Some(problem) =
+            misfit(&own, &other, address, self.stale_snapshot().cluster_version())
+        {
             return Err(Reason::MembershipRefused.status(problem));
         }
         let id = other.id;
@@ -74,7 +83,8 @@ impl Api {
         if !is_empty && !request.validate_only {
             self.cluster.peers().announce(id, address);
         }
-        self.write(Op::ChangeMembership(change), WriteOptions::idempotent(request.validate_only)).await?;
+        self.write(Op::ChangeMembership(change), WriteOptions::idempotent(request.validate_only))
+            .await?;
         if is_empty && !request.validate_only {
             self.initialize(id, channel).await?;
         }
@@ -91,8 +101,8 @@ impl Api {
         let request = InitializeRequest { snapshot: encoded.bytes.to_vec().into() };
         RaftServiceClient::new(channel).initialize(request).await.map(drop).map_err(|status| {
             Reason::MembershipRefused.status(format!(
-                "scheduler {id} was added as a learner, but sending it the cluster's state failed: {}; repeat the \
-                 request, or remove the scheduler",
+                "scheduler {id} was added as a learner, but sending it the cluster's state \
+                 failed: {}; repeat the request, or remove the scheduler",
                 cause(&status)
             ))
         })
@@ -126,7 +136,8 @@ fn misfit(
     let theirs = &other.cluster_id;
     let problem = if !theirs.is_empty() && *theirs != own.cluster_id {
         format!(
-            "scheduler {id} at {address} belongs to cluster {theirs}; see docs/recovery.md before you change any data"
+            "scheduler {id} at {address} belongs to cluster {theirs}; see docs/recovery.md before \
+             you change any data"
         )
     } else if other.address != address.to_string() {
         format!(
@@ -134,9 +145,15 @@ fn misfit(
             other.address
         )
     } else if other.cluster_cidr != own.cluster_cidr {
-        format!("scheduler {id} has cluster_cidr {}; set it to {}", other.cluster_cidr, own.cluster_cidr)
+        format!(
+            "scheduler {id} has cluster_cidr {}; set it to {}",
+            other.cluster_cidr, own.cluster_cidr
+        )
     } else if let Some(old) = upgrade_blocker(other, version) {
-        format!("{old}, but the cluster is at version {version}; install the release that the others run")
+        format!(
+            "{old}, but the cluster is at version {version}; install the release that the others \
+             run"
+        )
     } else {
         return timing_difference(own, other);
     };
@@ -171,7 +188,10 @@ mod tests {
             edit(&mut other);
             let problem = misfit(&own, &other, address.parse().unwrap(), ClusterVersion::FIRST);
             assert_eq!(problem.is_some(), word.is_some(), "{problem:?}");
-            assert!(problem.zip(word).is_none_or(|(problem, word)| problem.contains(word)), "{word:?}");
+            assert!(
+                problem.zip(word).is_none_or(|(problem, word)| problem.contains(word)),
+                "{word:?}"
+            );
         };
         check(|_| {}, None);
         check(|other| other.cluster_id = "c".into(), None);

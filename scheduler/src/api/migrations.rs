@@ -1,11 +1,7 @@
 //! `MigrationService`.
 
-use super::error::{parse_field, parse_optional, refusal_status};
-use super::kind::{Field, Kind, View, created, reads, render_conditions, spelled, text};
-use super::workloads::labels_of;
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
-use crate::nodes::usage;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_api::spec::read_overrides;
 use dray_model::Migration;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
@@ -17,9 +13,15 @@ use dray_scheduler_core::place::{ClusterSnapshot, choose_targets};
 use dray_scheduler_core::state::{MigrationTrigger, USER_REASON};
 use dray_scheduler_core::{BlockedTask, Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
-use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Code, Request, Response, Status};
 use wire::migration_service_server::MigrationService;
+
+use super::error::{parse_field, parse_optional, refusal_status};
+use super::kind::{Field, Kind, View, created, reads, render_conditions, spelled, text};
+use super::workloads::labels_of;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+use crate::nodes::usage;
 
 #[tonic::async_trait]
 impl MigrationService for Api {
@@ -37,7 +39,8 @@ impl MigrationService for Api {
         let wire::CreateMigrationRequest { task, target, policy, request_id, validate_only } =
             request.into_inner();
         let params = CreateMigrationParams::parse(&[task], &target, policy)?;
-        let mut created = self.create_migrations(params, WriteOptions { request_id, validate_only }).await?;
+        let mut created =
+            self.create_migrations(params, WriteOptions { request_id, validate_only }).await?;
         created.pop().map(Response::new).ok_or_else(|| Status::internal("no migration was created"))
     }
 
@@ -48,7 +51,8 @@ impl MigrationService for Api {
         let wire::CreateMigrationGroupRequest { tasks, target, policy, request_id, validate_only } =
             request.into_inner();
         let params = CreateMigrationParams::parse(&tasks, &target, policy)?;
-        let items = self.create_migrations(params, WriteOptions { request_id, validate_only }).await?;
+        let items =
+            self.create_migrations(params, WriteOptions { request_id, validate_only }).await?;
         Ok(Response::new(wire::CreateMigrationGroupResponse { items }))
     }
 
@@ -63,7 +67,8 @@ impl MigrationService for Api {
         &self,
         request: Request<wire::CancelMigrationRequest>,
     ) -> RpcResult<wire::Migration> {
-        let wire::CancelMigrationRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let wire::CancelMigrationRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
         let op = |id| Op::AbortMigration { id, failure: "cancelled by the user".into() };
         self.update(&name, &etag, WriteOptions { request_id, validate_only }, op).await
     }
@@ -90,8 +95,8 @@ impl CreateMigrationParams {
     }
 }
 
-/// Maximum number of attempts to choose target nodes for a migration request. Retries are needed because a
-/// chosen node may fill up or become unschedulable before Raft applies the request.
+/// Maximum number of attempts to choose target nodes for a migration request. Retries are needed
+/// because a chosen node may fill up or become unschedulable before Raft applies the request.
 const TARGET_SELECTION_ATTEMPTS_MAX: usize = 3;
 
 impl Api {
@@ -112,7 +117,11 @@ impl Api {
                 chosen: chosen.clone(),
             };
             let refused = match self.start_migrations(op, options.clone()).await {
-                Err(refused) if matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) => refused,
+                Err(refused)
+                    if matches!(refused.code(), Code::FailedPrecondition | Code::Aborted) =>
+                {
+                    refused
+                }
                 done => return done,
             };
             let again = self.choose_targets(&params).await?;
@@ -124,15 +133,19 @@ impl Api {
         }
     }
 
-    /// Chooses the best target node for each task to migrate. Returns `None` if the user specified a target.
+    /// Chooses the best target node for each task to migrate. Returns `None` if the user specified
+    /// a target.
     async fn choose_targets(
         &self,
         params: &CreateMigrationParams,
     ) -> Result<Option<BTreeMap<TaskId, NodeName>>, Status> {
-        let CreateMigrationParams { tasks, target: None, overrides } = params else { return Ok(None) };
+        let CreateMigrationParams { tasks, target: None, overrides } = params else {
+            return Ok(None);
+        };
         let loads = usage::loads(&self.cluster).await;
-        let choose =
-            |state: &State| choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides);
+        let choose = |state: &State| {
+            choose_targets(ClusterSnapshot::with_loads(state, &loads), tasks, overrides)
+        };
         self.read(choose).await.map(Some)
     }
 
@@ -178,7 +191,11 @@ impl Kind for wire::Migration {
                 Change::Migration(id) => drop(touched.insert(*id)),
                 Change::Workload(name) => {
                     touched.extend(
-                        state.migrations().values().filter(|m| m.task.workload == *name).map(|m| m.id),
+                        state
+                            .migrations()
+                            .values()
+                            .filter(|m| m.task.workload == *name)
+                            .map(|m| m.id),
                     );
                 }
                 _ => {}
@@ -207,7 +224,12 @@ impl Kind for wire::Migration {
             failure: m.failure.unwrap_or_default(),
             params: Some(m.params.into()),
             forced: m.forced,
-            progress: view.api.transfers.of(m.id).filter(|_| migration.has_progress()).map(Into::into),
+            progress: view
+                .api
+                .transfers
+                .of(m.id)
+                .filter(|_| migration.has_progress())
+                .map(Into::into),
             history: m.history.into_iter().map(entered).collect(),
             rounds: m.stats.rounds.into_iter().map(Into::into).collect(),
             steps: m.stats.steps.into_iter().map(Into::into).collect(),

@@ -1,18 +1,20 @@
 //! `NamespaceService`.
 
-use super::error::required;
-use super::kind::{Kind, View, created, reads};
-use super::objects::stored_as_object;
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
+use std::collections::BTreeSet;
+
 use dray_api::manifest::Definition;
 use dray_api::spec::Message as _;
 use dray_model::object::{ObjectSpec, StoredObject, key};
 use dray_proto::v1 as wire;
 use dray_scheduler_core::{Change, Op, State, quota};
-use std::collections::BTreeSet;
 use tonic::Request;
 use wire::namespace_service_server::NamespaceService;
+
+use super::error::required;
+use super::kind::{Kind, View, created, reads};
+use super::objects::stored_as_object;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 
 #[tonic::async_trait]
 impl NamespaceService for Api {
@@ -22,8 +24,12 @@ impl NamespaceService for Api {
         watch_namespaces(WatchNamespacesRequest) -> WatchNamespacesResponse in WatchNamespacesStream
     }
 
-    async fn put_namespace(&self, request: Request<wire::PutNamespaceRequest>) -> RpcResult<wire::Namespace> {
-        let wire::PutNamespaceRequest { namespace, request_id, validate_only } = request.into_inner();
+    async fn put_namespace(
+        &self,
+        request: Request<wire::PutNamespaceRequest>,
+    ) -> RpcResult<wire::Namespace> {
+        let wire::PutNamespaceRequest { namespace, request_id, validate_only } =
+            request.into_inner();
         let definition = Definition::Namespace(required(namespace, "namespace")?);
         self.put_object(definition, WriteOptions { request_id, validate_only }).await
     }
@@ -32,9 +38,12 @@ impl NamespaceService for Api {
         &self,
         request: Request<wire::DeleteNamespaceRequest>,
     ) -> RpcResult<wire::Namespace> {
-        let wire::DeleteNamespaceRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| Op::DeleteObject { key })
-            .await
+        let wire::DeleteNamespaceRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| {
+            Op::DeleteObject { key }
+        })
+        .await
     }
 }
 
@@ -78,7 +87,9 @@ impl Kind for wire::Namespace {
                 objects: footprint.objects(),
                 stored_bytes: footprint.bytes,
                 artifact_bytes: state.artifact_bytes(name),
-                quota_used: spec.map(|spec| quota::used(state, name, &spec.quota)).unwrap_or_default(),
+                quota_used: spec
+                    .map(|spec| quota::used(state, name, &spec.quota))
+                    .unwrap_or_default(),
             }),
         }
     }

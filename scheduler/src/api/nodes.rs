@@ -1,11 +1,8 @@
 //! `NodeService`.
 
-use super::error::{check_violations, invalid, refusal_status, relayed};
-use super::kind::{Field, Kind, View, created, if_match, reads, render_conditions, spelled};
-use super::migrations::render_blocked;
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
-use crate::nodes::usage::{self, UsageDetail, with_metrics};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use dray_api::Object;
 use dray_model::Node;
 use dray_model::ids::{NodeName, TaskId};
@@ -15,13 +12,20 @@ use dray_proto::internal::ConnectionsRequest;
 use dray_proto::time::WireTime as _;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use dray_scheduler_core::place::{ClusterSnapshot, DrainMethod, DrainPlan, TransferEstimate, plan_drain};
+use dray_scheduler_core::place::{
+    ClusterSnapshot, DrainMethod, DrainPlan, TransferEstimate, plan_drain,
+};
 use dray_scheduler_core::{Change, Op, Refusal, State, conditions, floating_ips};
 use imbl::OrdMap;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 use tonic::{Request, Response, Status};
 use wire::node_service_server::NodeService;
+
+use super::error::{check_violations, invalid, refusal_status, relayed};
+use super::kind::{Field, Kind, View, created, if_match, reads, render_conditions, spelled};
+use super::migrations::render_blocked;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
+use crate::nodes::usage::{self, UsageDetail, with_metrics};
 
 #[tonic::async_trait]
 impl NodeService for Api {
@@ -32,22 +36,40 @@ impl NodeService for Api {
         wait_node(WaitNodeRequest) = "Ready"
     }
 
-    async fn cordon_node(&self, request: Request<wire::CordonNodeRequest>) -> RpcResult<wire::Node> {
-        let wire::CordonNodeRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::Cordon { node })
-            .await
+    async fn cordon_node(
+        &self,
+        request: Request<wire::CordonNodeRequest>,
+    ) -> RpcResult<wire::Node> {
+        let wire::CordonNodeRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::Cordon {
+            node,
+        })
+        .await
     }
 
-    async fn uncordon_node(&self, request: Request<wire::UncordonNodeRequest>) -> RpcResult<wire::Node> {
-        let wire::UncordonNodeRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::Uncordon { node })
-            .await
+    async fn uncordon_node(
+        &self,
+        request: Request<wire::UncordonNodeRequest>,
+    ) -> RpcResult<wire::Node> {
+        let wire::UncordonNodeRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::Uncordon {
+            node,
+        })
+        .await
     }
 
-    async fn mark_node_off(&self, request: Request<wire::MarkNodeOffRequest>) -> RpcResult<wire::Node> {
-        let wire::MarkNodeOffRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::MarkNodeOff { node })
-            .await
+    async fn mark_node_off(
+        &self,
+        request: Request<wire::MarkNodeOffRequest>,
+    ) -> RpcResult<wire::Node> {
+        let wire::MarkNodeOffRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| {
+            Op::MarkNodeOff { node }
+        })
+        .await
     }
 
     async fn label_node(&self, request: Request<wire::LabelNodeRequest>) -> RpcResult<wire::Node> {
@@ -57,9 +79,8 @@ impl NodeService for Api {
         check_violations(label_violations(&named.collect()))?;
         let set = set.into_iter().map(|(key, value)| (key, Some(value)));
         let changes = remove.into_iter().map(|key| (key, None)).chain(set).collect();
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::LabelNode {
-            node,
-            changes,
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| {
+            Op::LabelNode { node, changes }
         })
         .await
     }
@@ -70,24 +91,28 @@ impl NodeService for Api {
         if let Some(bad) = add.iter().find(|taint| !is_label_key(taint)) {
             return Err(invalid(
                 "add",
-                format!("invalid taint {bad:?}: must be a plain name such as `gpu`, without value or effect"),
+                format!(
+                    "invalid taint {bad:?}: must be a plain name such as `gpu`, without value or \
+                     effect"
+                ),
             ));
         }
         let add = add.into_iter().collect();
         let remove = remove.into_iter().collect();
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::TaintNode {
-            node,
-            add,
-            remove,
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |node| {
+            Op::TaintNode { node, add, remove }
         })
         .await
     }
 
-    async fn delete_node(&self, request: Request<wire::DeleteNodeRequest>) -> RpcResult<wire::Node> {
-        let wire::DeleteNodeRequest { name, force, etag, request_id, validate_only } = request.into_inner();
-        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |node| Op::DeleteNode {
-            node,
-            force,
+    async fn delete_node(
+        &self,
+        request: Request<wire::DeleteNodeRequest>,
+    ) -> RpcResult<wire::Node> {
+        let wire::DeleteNodeRequest { name, force, etag, request_id, validate_only } =
+            request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |node| {
+            Op::DeleteNode { node, force }
         })
         .await
     }
@@ -96,11 +121,14 @@ impl NodeService for Api {
         &self,
         request: Request<wire::DrainNodeRequest>,
     ) -> RpcResult<wire::DrainNodeResponse> {
-        let wire::DrainNodeRequest { name, etag, request_id, validate_only, deadline } = request.into_inner();
+        let wire::DrainNodeRequest { name, etag, request_id, validate_only, deadline } =
+            request.into_inner();
         let name = wire::Node::id(&name)?;
         let op = match deadline.map(|_| Duration::from_millis(deadline.ms())) {
             None => Op::Drain { node: name.clone() },
-            Some(within) if within.as_secs() == 0 => return Err(invalid("deadline", "must be at least 1s")),
+            Some(within) if within.as_secs() == 0 => {
+                return Err(invalid("deadline", "must be at least 1s"));
+            }
             Some(within) => Op::DrainWithin { node: name.clone(), within, is_shutdown: false },
         };
         let op = if_match(wire::Node::change(&name), &etag, op);
@@ -136,10 +164,16 @@ impl Api {
         node: &NodeName,
     ) -> Result<wire::ListConnectionsResponse, Status> {
         let address = state.require_node(node).map_err(refusal_status)?.info.peer_address;
-        let response = self.agents.peer_client(node, address)?.connections(ConnectionsRequest {}).await;
+        let response =
+            self.agents.peer_client(node, address)?.connections(ConnectionsRequest {}).await;
         let mut response = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
-        let all = state.tasks().values().map(|task| (task.ip, &task.id)).chain(floating_ips::holders(state));
-        let names: BTreeMap<_, _> = all.map(|(address, task)| (address.to_string(), task)).collect();
+        let all = state
+            .tasks()
+            .values()
+            .map(|task| (task.ip, &task.id))
+            .chain(floating_ips::holders(state));
+        let names: BTreeMap<_, _> =
+            all.map(|(address, task)| (address.to_string(), task)).collect();
         for connections in &mut response.items {
             if let Some(name) = names.get(&connections.task) {
                 connections.task = name.to_string();
@@ -160,7 +194,9 @@ fn render_transfer(
     }
 }
 
-fn render_fallback((task, (method, reason)): (TaskId, (DrainMethod, String))) -> wire::DrainFallback {
+fn render_fallback(
+    (task, (method, reason)): (TaskId, (DrainMethod, String)),
+) -> wire::DrainFallback {
     let method = match method {
         DrainMethod::PostCopy => wire::DrainMethod::Postcopy,
         DrainMethod::Checkpoint => wire::DrainMethod::Checkpoint,

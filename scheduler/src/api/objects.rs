@@ -1,14 +1,16 @@
 //! What the services of all declarative objects share; see [`dray_model::object`].
 
+use std::collections::BTreeSet;
+
+use dray_api::manifest::Definition;
+use dray_proto::v1::apply_result::Result as Applied;
+use dray_scheduler_core::Change;
+use tonic::{Response, Status};
+
 use super::apply::ApplyOptions;
 use super::kind::Kind;
 use super::{Api, WriteOptions};
 use crate::cluster::RpcResult;
-use dray_api::manifest::Definition;
-use dray_proto::v1::apply_result::Result as Applied;
-use dray_scheduler_core::Change;
-use std::collections::BTreeSet;
-use tonic::{Response, Status};
 
 /// Implements all of [`Kind`] but `affected` and `render` for a kind of declarative object.
 macro_rules! stored_as_object {
@@ -52,8 +54,9 @@ pub(super) use stored_as_object;
 
 /// Returns the keys of the changed objects of one kind.
 pub(super) fn changed(kind: &str, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
-    let keys =
-        changes.iter().filter_map(|change| if let Change::Object(key) = change { Some(key) } else { None });
+    let keys = changes
+        .iter()
+        .filter_map(|change| if let Change::Object(key) = change { Some(key) } else { None });
     keys.filter(|key| key.split('/').next() == Some(kind)).cloned().collect()
 }
 

@@ -1,5 +1,5 @@
-//! Refuses to publish a port that is in use on a node. Nodes are queried at request time, because host
-//! listeners are not tracked in the Raft log.
+//! Refuses to publish a port that is in use on a node. Nodes are queried at request time, because
+//! host listeners are not tracked in the Raft log.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,8 @@ struct HostPorts<'a> {
 }
 
 impl Api {
-    /// Returns a refusal for each changed workload that newly publishes a port which isn't known to be free.
+    /// Returns a refusal for each changed workload that newly publishes a port which isn't known to
+    /// be free.
     pub(super) async fn check_ports<'a>(
         &self,
         before: &State,
@@ -39,7 +40,9 @@ impl Api {
                 && let Some(new) = after.workload(name)
             {
                 let old = before.workload(name).map(|old| &old.spec.template);
-                added.extend(new.spec.template.newly_published(old).into_iter().map(|port| (name, port)));
+                added.extend(
+                    new.spec.template.newly_published(old).into_iter().map(|port| (name, port)),
+                );
             }
         }
         if added.is_empty() {
@@ -54,7 +57,10 @@ impl Api {
             }
         }
 
-        violations.into_iter().map(|(name, violations)| (name, Refusal::Invalid { violations })).collect()
+        violations
+            .into_iter()
+            .map(|(name, violations)| (name, Refusal::Invalid { violations }))
+            .collect()
     }
 
     async fn host_ports<'a>(&self, state: &'a State) -> HostPorts<'a> {
@@ -85,13 +91,15 @@ impl HostPorts<'_> {
     fn problem(&self, protocol: Protocol, port: u16) -> Option<String> {
         if let Some(node) = self.used.get(&(protocol, port.into())) {
             return Some(format!(
-                "port {port} is already in use on {node}, or among its `reserved_ports`; choose another port"
+                "port {port} is already in use on {node}, or among its `reserved_ports`; choose \
+                 another port"
             ));
         }
 
         let node = self.silent?;
         Some(format!(
-            "can't check that port {port} is free, because {node} doesn't respond; retry once it is ready or lost"
+            "can't check that port {port} is free, because {node} doesn't respond; retry once it \
+             is ready or lost"
         ))
     }
 }

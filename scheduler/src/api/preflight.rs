@@ -1,38 +1,42 @@
-//! Migration preflight checks. Combines the scheduler's checks with the source agent's inspection of the
-//! task, without changing anything.
+//! Migration preflight checks. Combines the scheduler's checks with the source agent's inspection
+//! of the task, without changing anything.
 
-use super::Api;
-use super::error::{parse_field, parse_optional, refusal_status};
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use dray_api::spec::read_overrides;
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::node::is_older;
 use dray_proto::internal::PreflightRequest;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::Refusal;
-use dray_scheduler_core::place::{ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration};
-use std::net::SocketAddr;
-use std::time::Duration;
+use dray_scheduler_core::place::{
+    ClusterSnapshot, FeasibleMigration, MigrationRequest, check_migration,
+};
 use tonic::Status;
 use wire::Severity;
 
-/// Timeout for the preflight check in which the agent on a migration's source node inspects the task.
-/// Thousands of sockets take seconds.
+use super::Api;
+use super::error::{parse_field, parse_optional, refusal_status};
+
+/// Timeout for the preflight check in which the agent on a migration's source node inspects the
+/// task. Thousands of sockets take seconds.
 const PREFLIGHT_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// A request for the agent on a migration's source node to check whether the task can migrate, and that
-/// agent's address.
+/// A request for the agent on a migration's source node to check whether the task can migrate, and
+/// that agent's address.
 struct SourcePreflight {
     migration: FeasibleMigration,
     source_address: SocketAddr,
     request: PreflightRequest,
-    /// A preflight warning that the scheduler finds without asking the node agent: the target node has an
-    /// older kernel.
+    /// A preflight warning that the scheduler finds without asking the node agent: the target node
+    /// has an older kernel.
     scheduler_finding: Option<wire::PreflightFinding>,
 }
 
 impl Api {
-    /// Runs a migration's preflight checks. If the task can't be migrated, the call still succeeds, and a
-    /// finding in the response gives the reason.
+    /// Runs a migration's preflight checks. If the task can't be migrated, the call still succeeds,
+    /// and a finding in the response gives the reason.
     pub(super) async fn run_preflight(
         &self,
         request: wire::PreflightMigrationRequest,
@@ -43,14 +47,17 @@ impl Api {
         let overrides = read_overrides(request.policy.unwrap_or_default())?;
         let migration_request =
             MigrationRequest { task: &task, target: target.as_ref(), overrides: &overrides };
-        // As in `migrate`, usage metrics help to choose a target but never override the user's choice.
+        // As in `migrate`, usage metrics help to choose a target but never override the user's
+        // choice.
         let loads = if target.is_none() {
             crate::nodes::usage::loads(&self.cluster).await
         } else {
             Default::default()
         };
         match self
-            .read(|state| prepare_preflight(&ClusterSnapshot::with_loads(state, &loads), migration_request))
+            .read(|state| {
+                prepare_preflight(&ClusterSnapshot::with_loads(state, &loads), migration_request)
+            })
             .await?
         {
             Ok(preflight) => Ok(self.inspect_on_source(preflight).await),
@@ -58,7 +65,8 @@ impl Api {
                 Err(refusal_status(refusal))
             }
             Err(refusal) => {
-                let source = self.read(|state| state.task(&task).and_then(|task| task.node.clone())).await?;
+                let source =
+                    self.read(|state| state.task(&task).and_then(|task| task.node.clone())).await?;
                 Ok(wire::PreflightMigrationResponse {
                     task: request.task,
                     source: source.map(String::from).unwrap_or_default(),
@@ -70,7 +78,10 @@ impl Api {
         }
     }
 
-    async fn inspect_on_source(&self, preflight: SourcePreflight) -> wire::PreflightMigrationResponse {
+    async fn inspect_on_source(
+        &self,
+        preflight: SourcePreflight,
+    ) -> wire::PreflightMigrationResponse {
         let SourcePreflight { migration, source_address, request, scheduler_finding } = preflight;
         let task = request.task.clone();
         let inspection = async {
@@ -116,25 +127,32 @@ fn prepare_preflight(
     let scheduler_finding = kernel(&migration.target)
         .zip(kernel(&migration.source))
         .and_then(|(target, source)| older_kernel_warning(target, source));
-    Ok(SourcePreflight { source_address: address(&migration.source)?, migration, request, scheduler_finding })
+    Ok(SourcePreflight {
+        source_address: address(&migration.source)?,
+        migration,
+        request,
+        scheduler_finding,
+    })
 }
 
-/// Warns if the kernel of a migration's target node is older than the source node's. Applications probe
-/// kernel features only once and then keep using them, and CRIU can restore only what the target's kernel
-/// supports.
+/// Warns if the kernel of a migration's target node is older than the source node's. Applications
+/// probe kernel features only once and then keep using them, and CRIU can restore only what the
+/// target's kernel supports.
 fn older_kernel_warning(target: &str, source: &str) -> Option<wire::PreflightFinding> {
     let message = format!(
-        "the target's kernel {target} is older than the source's {source}: newer kernel features that the application uses will be \
-        missing; if CRIU cannot restore the task, the migration is aborted and the task keeps running"
+        "the target's kernel {target} is older than the source's {source}: newer kernel features \
+         that the application uses will be missing; if CRIU cannot restore the task, the \
+         migration is aborted and the task keeps running"
     );
     is_older(target, source).then(|| finding(Severity::Warning, "Kernel", message))
 }
 
-/// Returns the blocking preflight finding for a source node that failed to inspect the task: such a node
-/// can't migrate the task either.
+/// Returns the blocking preflight finding for a source node that failed to inspect the task: such a
+/// node can't migrate the task either.
 fn inspection_failed(source: &NodeName, status: &Status) -> wire::PreflightFinding {
     let why = status.message();
-    let message = format!("{source} failed to inspect the task, so a migration cannot start: {why}");
+    let message =
+        format!("{source} failed to inspect the task, so a migration cannot start: {why}");
     finding(Severity::Blocker, "Source", message)
 }
 

@@ -1,15 +1,13 @@
-//! Pulls, pushes and searches. One node contacts the registry and receives the credentials with that request. If
-//! the node can't connect, the next node tries. A pulled image is recorded in the Raft log once the node has all of
-//! it. Other nodes then fetch it like an imported image.
+//! Pulls, pushes and searches. One node contacts the registry and receives the credentials with
+//! that request. If the node can't connect, the next node tries. A pulled image is recorded in the
+//! Raft log once the node has all of it. Other nodes then fetch it like an imported image.
 
 mod failover;
 
-use super::Api;
-use super::error::{parse_field, refusal_status};
-use super::images::{ImageAgent, receivers};
-use super::registries::mirrors;
-use super::stream::{ResponseStream, Sender};
-use crate::cluster::RpcResult;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use dray_model::ids::NodeName;
 use dray_model::image::{Image, PullPolicy, normalized, repository, split_host};
 use dray_model::secret::{SecretId, SecretKind};
@@ -22,22 +20,28 @@ use dray_scheduler_core::apply::check_artifact_room;
 use failover::Client;
 use futures::future::BoxFuture;
 use futures::{TryFutureExt, TryStreamExt, stream};
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
 use wire::image_event::Event;
 
-/// Maximum number of other nodes to ask for a container image layer before falling back to the registry.
+use super::Api;
+use super::error::{parse_field, refusal_status};
+use super::images::{ImageAgent, receivers};
+use super::registries::mirrors;
+use super::stream::{ResponseStream, Sender};
+use crate::cluster::RpcResult;
+
+/// Maximum number of other nodes to ask for a container image layer before falling back to the
+/// registry.
 const LAYER_PEERS_MAX: usize = 8;
 
-/// A callback that pulls a container image into the cluster, optionally for the tenants of a namespace. The
-/// error is a message for the user.
+/// A callback that pulls a container image into the cluster, optionally for the tenants of a
+/// namespace. The error is a message for the user.
 pub type ImagePuller =
     Arc<dyn Fn(String, Option<String>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// Lets a namespace's tenants pull one image at a time, so that each is counted before the next is admitted.
+/// Lets a namespace's tenants pull one image at a time, so that each is counted before the next is
+/// admitted.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PullTurns(Arc<parking_lot::Mutex<BTreeMap<String, Arc<Mutex<()>>>>>);
 
@@ -49,15 +53,17 @@ impl PullTurns {
 }
 
 impl Api {
-    /// Pulls an image. If that is for a tenant, it counts against the policy of the namespace `pulled_for`.
+    /// Pulls an image. If that is for a tenant, it counts against the policy of the namespace
+    /// `pulled_for`.
     pub(super) async fn pull(
         &self,
         request: wire::PullImageRequest,
         pulled_for: Option<String>,
     ) -> Result<ResponseStream<wire::ImageEvent>, Status> {
         let reference = normalized(&request.name);
-        let known =
-            self.read(|state| self.find::<wire::Image>(state, &state.image(&reference)?.reference)).await?;
+        let known = self
+            .read(|state| self.find::<wire::Image>(state, &state.image(&reference)?.reference))
+            .await?;
         // A reference by digest is immutable, so it needs no second pull.
         if let Some(image) = known.filter(|_| request.if_missing || reference.contains('@')) {
             return Ok(Box::pin(stream::iter([Ok(done(image))])));
@@ -73,7 +79,8 @@ impl Api {
         let is_tenant = pulled_for.is_some();
         let mut repositories = self.sources(&reference).await?;
 
-        let registry = SecretId { kind: SecretKind::Registry, name: repository(&reference).0.to_string() };
+        let registry =
+            SecretId { kind: SecretKind::Registry, name: repository(&reference).0.to_string() };
         if is_tenant && self.stale_snapshot().secret(&registry).is_none() {
             check_public(&registry.name)?;
             // The others are mirrors, which an admin has configured.
@@ -107,7 +114,8 @@ impl Api {
         })))
     }
 
-    /// Pulls a container's image if its pull policy says so. Returns a warning if that has to wait for a node.
+    /// Pulls a container's image if its pull policy says so. Returns a warning if that has to wait
+    /// for a node.
     pub(super) async fn ensure_image(
         &self,
         namespace: &str,
@@ -128,7 +136,8 @@ impl Api {
         let mut events = match self.pull(request, pulled_for).await {
             Err(status) if Reason::of(&status) == Some(Reason::NoNodes) => {
                 return Ok(Some(format!(
-                    "skipped the pull because the cluster has no nodes yet; run `clusterctl image pull {image}` after a node joins"
+                    "skipped the pull because the cluster has no nodes yet; run `clusterctl image \
+                     pull {image}` after a node joins"
                 )));
             }
             events => events?,
@@ -144,7 +153,8 @@ impl Api {
 
             let response = wire::ApplyResponse { pull: Some(pull), results: Vec::new() };
             match progress {
-                // Otherwise, by not reading, a tenant could have a node store an image that is never counted.
+                // Otherwise, by not reading, a tenant could have a node store an image that is
+                // never counted.
                 Some(out) if self.is_tenant() => out.send_unless_full(response),
                 Some(out) => out.send(response).await?,
                 None => {}
@@ -161,7 +171,8 @@ impl Api {
         let (image, agents) = self.holders(&name).await?;
         let target = if target.is_empty() { name } else { target };
         let repository = Some(self.repository(repository(&target)).await?);
-        let push = internal::NodePushRequest { digest: image.digest, reference: target, repository };
+        let push =
+            internal::NodePushRequest { digest: image.digest, reference: target, repository };
         let progress = failover::progress(agents, move |_, mut agent| {
             let push = push.clone();
             async move { agent.push(push).await }
@@ -195,7 +206,8 @@ impl Api {
         failover::first_response(self.candidates("").await?, check).await
     }
 
-    /// Returns a callback that lets the scheduler pull container images like `clusterctl image pull`.
+    /// Returns a callback that lets the scheduler pull container images like
+    /// `clusterctl image pull`.
     pub fn puller(self) -> ImagePuller {
         Arc::new(move |reference, pulled_for| {
             let api = self.clone();
@@ -218,14 +230,14 @@ impl Api {
         self.announce_as(&reference, node, image, pulled_for).await.map(done)
     }
 
-    /// Returns gRPC clients for the nodes that may contact a container registry: the named node, or a few
-    /// ready nodes if `name` is empty.
+    /// Returns gRPC clients for the nodes that may contact a container registry: the named node, or
+    /// a few ready nodes if `name` is empty.
     async fn candidates(&self, name: &str) -> Result<Vec<ImageAgent>, Status> {
         self.read(|state| self.image_agents(candidate_nodes(state, name)?)).await?
     }
 
-    /// Returns the repositories to pull a container image from: first the mirrors, each with its own
-    /// credentials, then the image's registry.
+    /// Returns the repositories to pull a container image from: first the mirrors, each with its
+    /// own credentials, then the image's registry.
     async fn sources(&self, reference: &str) -> Result<Vec<internal::Repository>, Status> {
         let own = self.repository(repository(reference)).await?;
         let mut sources = Vec::new();
@@ -237,19 +249,21 @@ impl Api {
     }
 }
 
-/// Refuses a registry with which a pull would probe the nodes' ports. Any name can resolve to a node, so that
-/// includes each with a port.
+/// Refuses a registry with which a pull would probe the nodes' ports. Any name can resolve to a
+/// node, so that includes each with a port.
 fn check_public(host: &str) -> Result<(), Status> {
     let top_level = host.rsplit('.').next().unwrap_or_default().to_ascii_lowercase();
-    let is_public =
-        !host.contains(':') && top_level != "localhost" && top_level.starts_with(char::is_alphabetic);
+    let is_public = !host.contains(':')
+        && top_level != "localhost"
+        && top_level.starts_with(char::is_alphabetic);
     if is_public {
         return Ok(());
     }
 
     Err(Reason::ImageRefused.status(format!(
-        "a namespace's operator can pull from an address, a port or localhost only if an admin has run `clusterctl \
-         registry login {host}`; an operator of the whole cluster can also pull the image"
+        "a namespace's operator can pull from an address, a port or localhost only if an admin \
+         has run `clusterctl registry login {host}`; an operator of the whole cluster can also \
+         pull the image"
     )))
 }
 
@@ -262,17 +276,21 @@ fn candidate_nodes<'a>(state: &'a State, name: &str) -> Result<Vec<&'a dray_mode
     Ok(vec![state.require_node(&parse_field(name, "node")?).map_err(refusal_status)?])
 }
 
-/// Returns the addresses of a few nodes from which the node `puller` may fetch image layers: together they
-/// hold the container images that it lacks. Prefers other versions of the same image, which share most
-/// layers, then the newest images.
+/// Returns the addresses of a few nodes from which the node `puller` may fetch image layers:
+/// together they hold the container images that it lacks. Prefers other versions of the same image,
+/// which share most layers, then the newest images.
 fn peers(state: &State, puller: &NodeName, reference: &str) -> Vec<String> {
     let wanted = repository(reference);
     let mut images: Vec<&Image> =
         state.images().values().filter(|image| !image.holders.contains(puller)).collect();
-    images.sort_by_cached_key(|image| (repository(&image.reference) != wanted, Reverse(image.imported_ms)));
+    images.sort_by_cached_key(|image| {
+        (repository(&image.reference) != wanted, Reverse(image.imported_ms))
+    });
     let mut peers: Vec<&dray_model::Node> = Vec::new();
     for image in images {
-        if peers.len() < LAYER_PEERS_MAX && !peers.iter().any(|peer| image.holders.contains(&peer.name)) {
+        if peers.len() < LAYER_PEERS_MAX
+            && !peers.iter().any(|peer| image.holders.contains(&peer.name))
+        {
             let mut holders = image.holders.iter().filter_map(|name| state.node(name));
             peers.extend(holders.find(|node| node.is_ready()));
         }

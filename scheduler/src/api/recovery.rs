@@ -1,12 +1,8 @@
-//! Backs up the cluster's state, restores it, and recovers a lost quorum. None of these needs a leader.
+//! Backs up the cluster's state, restores it, and recovers a lost quorum. None of these needs a
+//! leader.
 
-use super::Api;
-use super::error::invalid;
-use super::stream::ResponseStream;
-use crate::access::auth::denied;
-use crate::access::auth::user::Credential;
-use crate::cluster::state_backup;
-use crate::raft::error::{InitializeError, ReadError};
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use dray_model::Node;
 use dray_model::{ClusterId, LogMismatch};
@@ -19,10 +15,17 @@ use dray_scheduler_core::State;
 use dray_scheduler_core::membership::Members;
 use futures::future::join_all;
 use futures::stream;
-use std::net::SocketAddr;
 use tokio::task::spawn_blocking;
 use tonic::{Status, Streaming};
 use wire::restore_cluster_request::Message;
+
+use super::Api;
+use super::error::invalid;
+use super::stream::ResponseStream;
+use crate::access::auth::denied;
+use crate::access::auth::user::Credential;
+use crate::cluster::state_backup;
+use crate::raft::error::{InitializeError, ReadError};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// How many nodes a restore asks for their certificates.
@@ -38,10 +41,13 @@ impl Api {
             None => self.audit_without_leader(false).await?,
         }
         let cluster = self.cluster.clone();
-        let file = blocking(move || state_backup::create(&cluster)).await.map_err(Status::internal)?;
+        let file =
+            blocking(move || state_backup::create(&cluster)).await.map_err(Status::internal)?;
         let file = Bytes::from(file);
-        let chunks: Vec<_> =
-            file.chunks(CHUNK_BYTES).map(|data| Ok(wire::Chunk { data: file.slice_ref(data) })).collect();
+        let chunks: Vec<_> = file
+            .chunks(CHUNK_BYTES)
+            .map(|data| Ok(wire::Chunk { data: file.slice_ref(data) }))
+            .collect();
         Ok(Box::pin(stream::iter(chunks)))
     }
 
@@ -49,13 +55,14 @@ impl Api {
         &self,
         mut messages: Streaming<wire::RestoreClusterRequest>,
     ) -> Result<wire::RestoreClusterResponse, Status> {
-        let Some(Message::Start(start)) = messages.message().await?.and_then(|first| first.message) else {
+        let Some(Message::Start(start)) = messages.message().await?.and_then(|first| first.message)
+        else {
             return Err(invalid("start", "is required"));
         };
         if let Some(own) = self.cluster.handle().cluster_id() {
             return Err(Reason::RecoveryRefused.status(format!(
-                "scheduler {} has the data of cluster {own}, which a restore would overwrite; if the quorum is lost, use \
-                 `clusterctl cluster recover`",
+                "scheduler {} has the data of cluster {own}, which a restore would overwrite; if \
+                 the quorum is lost, use `clusterctl cluster recover`",
                 self.cluster.id()
             )));
         }
@@ -71,19 +78,26 @@ impl Api {
         let removed_schedulers = self.others(backup.state.members());
         if !start.validate_only {
             self.cluster.handle().restore(backup, self.cluster.address()).await.map_err(refused)?;
-            tracing::warn!(cluster = %summary.cluster, index = summary.index, "restored a backup; the cluster is on hold");
+            tracing::warn!(
+                cluster = %summary.cluster,
+                index = summary.index,
+                "restored a backup; the cluster is on hold"
+            );
         }
         let cluster_id = summary.cluster.to_string();
         let backup_time = from_ms(summary.created_ms);
         Ok(wire::RestoreClusterResponse { cluster_id, backup_time, removed_schedulers })
     }
 
-    /// A scheduler without data doesn't know which users were revoked, so only its own machine may give it some.
+    /// A scheduler without data doesn't know which users were revoked, so only its own machine may
+    /// give it some.
     pub(super) fn check_is_local(&self) -> Result<(), Status> {
-        let is_remote = self.caller.as_ref().is_some_and(|caller| *caller.credential() != Credential::Socket);
+        let is_remote =
+            self.caller.as_ref().is_some_and(|caller| *caller.credential() != Credential::Socket);
         if is_remote && self.cluster.handle().cluster_id().is_none() {
             return Err(denied(
-                "this scheduler has no data, so it knows no users; run the command as root on its machine",
+                "this scheduler has no data, so it knows no users; run the command as root on its \
+                 machine",
             ));
         }
         Ok(())
@@ -92,8 +106,12 @@ impl Api {
     /// Refuses a cluster key that the nodes have replaced since the backup.
     async fn check_key_is_current(&self, backup: &State) -> Result<(), Status> {
         let has_other_ca = async |node: &Node| {
-            let issuer =
-                self.cluster.peers().credentials.issuer_at(&node.info.peer_address.to_string()).await?;
+            let issuer = self
+                .cluster
+                .peers()
+                .credentials
+                .issuer_at(&node.info.peer_address.to_string())
+                .await?;
             (!self.cluster.vault().key().knows_issuer(&issuer)).then(|| node.name.clone())
         };
 
@@ -117,12 +135,17 @@ None => Ok(()),
     }
 
     /// Refuses a restore while a scheduler that the backup lists still serves the cluster.
-    async fn check_members_are_gone(&self, members: &Members, cluster: ClusterId) -> Result<(), Status> {
+    async fn check_members_are_gone(
+        &self,
+        members: &Members,
+        cluster: ClusterId,
+    ) -> Result<(), Status> {
         let addresses = members.current().values().map(|member| member.address);
         let others: Vec<SocketAddr> =
             addresses.filter(|address| *address != self.cluster.address()).collect();
         let serves = async |address: &SocketAddr| {
-            let channel = self.cluster.peers().connect(*address, ExpectedPeer::AnyScheduler).ok()?;
+            let channel =
+                self.cluster.peers().connect(*address, ExpectedPeer::AnyScheduler).ok()?;
             let has_data = match self.cluster.fetch_status(channel).await {
                 Ok(status) => status.cluster_id == cluster.to_string(),
                 Err(refusal) => Reason::of(&refusal) == Some(Reason::SchedulerRemoved),
@@ -131,14 +154,18 @@ None => Ok(()),
         };
         match join_all(others.iter().map(serves)).await.into_iter().flatten().next() {
             Some(address) => Err(Reason::RecoveryRefused.status(format!(
-                "the scheduler at {address} still has the cluster's data, which is newer than a backup; add this \
-                 scheduler to it, after `clusterctl cluster recover` if its quorum is lost"
+                "the scheduler at {address} still has the cluster's data, which is newer than a \
+                 backup; add this scheduler to it, after `clusterctl cluster recover` if its \
+                 quorum is lost"
             ))),
             None => Ok(()),
         }
     }
 
-    pub(super) async fn recover(&self, validate_only: bool) -> Result<wire::RecoverClusterResponse, Status> {
+    pub(super) async fn recover(
+        &self,
+        validate_only: bool,
+    ) -> Result<wire::RecoverClusterResponse, Status> {
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         let members = self.cluster.peers().members();
         let statuses = self.cluster.statuses().await;
@@ -152,10 +179,14 @@ None => Ok(()),
         if !validate_only {
             self.cluster.handle().recover(self.cluster.address()).await.map_err(refused)?;
             tracing::warn!(
-                "recovered the cluster with this scheduler as its only member; the cluster is on hold"
+                "recovered the cluster with this scheduler as its only member; the cluster is on \
+                 hold"
             );
         }
-        Ok(wire::RecoverClusterResponse { id: self.cluster.id(), removed_schedulers: self.others(&members) })
+        Ok(wire::RecoverClusterResponse {
+            id: self.cluster.id(),
+            removed_schedulers: self.others(&members),
+        })
     }
 
     fn others(&self, members: &Members) -> Vec<u64> {
@@ -174,7 +205,8 @@ fn recovery_blocker(
     let voting = survivors().filter(|one| members.voters().any(|voter| voter == one.id)).count();
     if knows_leader || survivors().any(|one| one.leader) || 2 * voting > members.voters().count() {
         return Some(
-            "the cluster has its quorum, so there is nothing to recover; see `clusterctl cluster status`"
+            "the cluster has its quorum, so there is nothing to recover; see `clusterctl cluster \
+             status`"
                 .into(),
         );
     }
@@ -204,7 +236,10 @@ async fn receive(mut messages: Streaming<wire::RestoreClusterRequest>) -> Result
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, String> {
-    spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))
+    spawn_blocking(work)
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| format!("{error:#}"))
 }
 
 fn refused(error: InitializeError) -> Status {

@@ -1,14 +1,10 @@
-//! `RegistryService`. A registry's settings and credentials are stored as a secret of the kind `Registry`.
+//! `RegistryService`. A registry's settings and credentials are stored as a secret of the kind
+//! `Registry`.
 
 mod settings;
 
-pub(super) use settings::mirrors;
+use std::collections::BTreeSet;
 
-use super::error::{check_violations, refusal_status, required};
-use super::kind::{Kind, View, created, reads};
-use super::secrets::stored_as_secret;
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
 use dray_model::image::{DEFAULT_REGISTRY, registry_name};
 use dray_model::secret::{PutMode, Secret, SecretId, SecretKind};
 use dray_model::validate::secret_violations;
@@ -16,10 +12,16 @@ use dray_proto::internal::Repository;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::command::SecretWrite;
 use dray_scheduler_core::{Op, Refusal, State};
-use std::collections::BTreeSet;
+pub(super) use settings::mirrors;
 use tonic::{Request, Response, Status};
 use wire::RegistrySettings;
 use wire::registry_service_server::RegistryService;
+
+use super::error::{check_violations, refusal_status, required};
+use super::kind::{Kind, View, created, reads};
+use super::secrets::stored_as_secret;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 
 #[tonic::async_trait]
 impl RegistryService for Api {
@@ -42,10 +44,15 @@ impl RegistryService for Api {
             WriteOptions::idempotent(validate_only).detail(),
         )
         .await?;
-        let new =
-            if replace { given.clone() } else { settings::merged(&given, &self.stored(&given.host).await?) };
-        // Only a newly given password is verified, so a mirror can be configured while the registry is down.
-        let tried = RegistrySettings { password: given.password, ..self.with_defaults(&new).await? };
+        let new = if replace {
+            given.clone()
+        } else {
+            settings::merged(&given, &self.stored(&given.host).await?)
+        };
+        // Only a newly given password is verified, so a mirror can be configured while the registry
+        // is down.
+        let tried =
+            RegistrySettings { password: given.password, ..self.with_defaults(&new).await? };
         let response = self.check_registry(tried).await?;
         self.store(&new, validate_only).await?;
         Ok(response)
@@ -58,9 +65,12 @@ impl RegistryService for Api {
         let wire::LogoutRegistryRequest { name, all, validate_only } = request.into_inner();
         let host = registry_name(&name);
         let old = if all { RegistrySettings::default() } else { self.stored(&host).await? };
-        let rest = RegistrySettings { host, username: String::new(), password: String::new(), ..old };
+        let rest =
+            RegistrySettings { host, username: String::new(), password: String::new(), ..old };
         self.store(&rest, validate_only).await?;
-        Ok(Response::new(wire::LogoutRegistryResponse { kept: !settings::entries(&rest).is_empty() }))
+        Ok(Response::new(wire::LogoutRegistryResponse {
+            kept: !settings::entries(&rest).is_empty(),
+        }))
     }
 }
 
@@ -77,7 +87,10 @@ impl Kind for wire::Registry {
 }
 
 impl Api {
-    pub(super) async fn repository(&self, (host, name): (String, String)) -> Result<Repository, Status> {
+    pub(super) async fn repository(
+        &self,
+        (host, name): (String, String),
+    ) -> Result<Repository, Status> {
         let registry = self.with_defaults(&self.stored(&host).await?).await?;
         Ok(Repository { registry: Some(registry), name, default_port_only: false })
     }
@@ -86,16 +99,23 @@ impl Api {
         Ok(settings::merged(own, &settings::shared_defaults(self.stored(DEFAULT_REGISTRY).await?)))
     }
 
-    /// Loads a container registry's stored settings, without the defaults shared by all registries. Returns
-    /// empty settings if none are stored.
+    /// Loads a container registry's stored settings, without the defaults shared by all registries.
+    /// Returns empty settings if none are stored.
     async fn stored(&self, host: &str) -> Result<RegistrySettings, Status> {
-        match self.snapshot().await?.secret(&SecretId { kind: SecretKind::Registry, name: host.into() }) {
+        match self
+            .snapshot()
+            .await?
+            .secret(&SecretId { kind: SecretKind::Registry, name: host.into() })
+        {
             Some(secret) => self.open_settings(secret),
             None => Ok(RegistrySettings { host: host.into(), ..Default::default() }),
         }
     }
 
-    fn open_settings(&self, Secret { id, values, .. }: &Secret) -> Result<RegistrySettings, Status> {
+    fn open_settings(
+        &self,
+        Secret { id, values, .. }: &Secret,
+    ) -> Result<RegistrySettings, Status> {
         Ok(settings::from_entries(&id.name, &self.cluster.vault().open(id, values)?))
     }
 

@@ -1,12 +1,8 @@
-//! `SecretService` and `ConfigService` for users, and `NodeSecretService` for agents. Errors and logs never
-//! contain secret values.
+//! `SecretService` and `ConfigService` for users, and `NodeSecretService` for agents. Errors and
+//! logs never contain secret values.
 
-use super::apply::ApplyOptions;
-use super::error::{refusal_status, required};
-use super::kind::{Kind, View, created, reads};
-use super::{Api, WriteOptions};
-use crate::access::auth;
-use crate::cluster::RpcResult;
+use std::collections::BTreeSet;
+
 use dray_api::manifest::Definition;
 use dray_model::image::registry_name;
 use dray_model::namespace;
@@ -17,12 +13,19 @@ use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::{Change, Op, Refusal, State};
-use std::collections::BTreeSet;
 use tonic::{Request, Response, Status};
 use wire::config_service_server::ConfigService;
 use wire::secret_service_server::SecretService;
 
-/// Implements all of [`Kind`] but `render` for one kind of secret. All kinds share a table, keyed by `KIND/NAME`.
+use super::apply::ApplyOptions;
+use super::error::{refusal_status, required};
+use super::kind::{Kind, View, created, reads};
+use super::{Api, WriteOptions};
+use crate::access::auth;
+use crate::cluster::RpcResult;
+
+/// Implements all of [`Kind`] but `render` for one kind of secret. All kinds share a table, keyed
+/// by `KIND/NAME`.
 macro_rules! stored_as_secret {
     ($kind:ident) => {
         type Id = String;
@@ -97,8 +100,12 @@ impl SecretService for Api {
         self.reveal(named(SecretKind::Secret, &name), key).await
     }
 
-    async fn delete_secret(&self, request: Request<wire::DeleteSecretRequest>) -> RpcResult<wire::Secret> {
-        let wire::DeleteSecretRequest { name, etag, request_id, validate_only } = request.into_inner();
+    async fn delete_secret(
+        &self,
+        request: Request<wire::DeleteSecretRequest>,
+    ) -> RpcResult<wire::Secret> {
+        let wire::DeleteSecretRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
         let op = |key: String| Op::DeleteSecret { id: id_of(SecretKind::Secret, &key) };
         self.delete(&name, &etag, WriteOptions { request_id, validate_only }, op).await
     }
@@ -149,8 +156,12 @@ impl ConfigService for Api {
         self.reveal(named(SecretKind::Config, &name), key).await
     }
 
-    async fn delete_config(&self, request: Request<wire::DeleteConfigRequest>) -> RpcResult<wire::Config> {
-        let wire::DeleteConfigRequest { name, etag, request_id, validate_only } = request.into_inner();
+    async fn delete_config(
+        &self,
+        request: Request<wire::DeleteConfigRequest>,
+    ) -> RpcResult<wire::Config> {
+        let wire::DeleteConfigRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
         let op = |key: String| Op::DeleteSecret { id: id_of(SecretKind::Config, &key) };
         self.delete(&name, &etag, WriteOptions { request_id, validate_only }, op).await
     }
@@ -174,10 +185,17 @@ impl NodeSecretService for Api {
         let node = auth::node(&request)?;
         let source = SecretRef::try_from(request.into_inner())?;
         let values = self.read(|state| {
-            state.may_fetch(&node, &source).then(|| state.secret(&source.id)?.version(&source).cloned())
+            state
+                .may_fetch(&node, &source)
+                .then(|| state.secret(&source.id)?.version(&source).cloned())
         });
-        let denied =
-            || auth::denied(format!("no task on {node} uses {} {}", source.id.kind, source.reference()));
+        let denied = || {
+            auth::denied(format!(
+                "no task on {node} uses {} {}",
+                source.id.kind,
+                source.reference()
+            ))
+        };
         self.content(&source, values.await?.ok_or_else(denied)?).map(Response::new)
     }
 }
@@ -193,13 +211,19 @@ impl Api {
     }
 
     /// Decrypts the secret values that `source` selects.
-    fn content(&self, source: &SecretRef, values: Option<SealedValues>) -> Result<SecretContent, Status> {
+    fn content(
+        &self,
+        source: &SecretRef,
+        values: Option<SealedValues>,
+    ) -> Result<SecretContent, Status> {
         let id = &source.id;
-        let values = values.ok_or_else(|| refusal_status(Refusal::UnknownSecret { id: id.clone() }))?;
+        let values =
+            values.ok_or_else(|| refusal_status(Refusal::UnknownSecret { id: id.clone() }))?;
         if let Some(key) = source.key.as_ref().filter(|key| !values.contains_key(*key)) {
             return Err(Reason::NotFound.status(format!("{id} has no key {key:?}")));
         }
-        let values = source.select(&values).map(|(key, value)| (key.clone(), value.clone())).collect();
+        let values =
+            source.select(&values).map(|(key, value)| (key.clone(), value.clone())).collect();
         let entries = self.cluster.vault().open(id, &values)?;
         let entries = entries.into_iter().map(|(key, value)| (key, value.into())).collect();
         Ok(SecretContent { entries, changed_ms: changed_ms(&values) })
@@ -222,15 +246,18 @@ pub(super) fn id_of(kind: SecretKind, key: &str) -> SecretId {
 }
 
 /// Returns the keys of the secrets of one kind that have changed, or whose users may have.
-pub(super) fn affected(kind: SecretKind, state: &State, changes: &BTreeSet<&Change>) -> BTreeSet<String> {
+pub(super) fn affected(
+    kind: SecretKind,
+    state: &State,
+    changes: &BTreeSet<&Change>,
+) -> BTreeSet<String> {
     let mut ids: Vec<&SecretId> = changes
         .iter()
         .filter_map(|change| if let Change::Secret(id) = change { Some(id) } else { None })
         .collect();
-    if changes
-        .iter()
-        .any(|change| matches!(change, Change::Workload(_) | Change::Checkpoint(_) | Change::Object(_)))
-    {
+    if changes.iter().any(|change| {
+        matches!(change, Change::Workload(_) | Change::Checkpoint(_) | Change::Object(_))
+    }) {
         ids.extend(state.secrets().map(|secret| &secret.id));
     }
     ids.into_iter().filter(|id| id.kind == kind).map(ToString::to_string).collect()

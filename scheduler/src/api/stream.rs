@@ -1,16 +1,18 @@
 //! Helpers for producing gRPC streams, and for proxying them between API clients and node agents.
 
-use super::error::relayed;
-use crate::cluster::RpcResult;
-use dray_model::NodeName;
-use futures::{Stream, StreamExt, stream};
-use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+
+use dray_model::NodeName;
+use futures::{Stream, StreamExt, stream};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
+
+use super::error::relayed;
+use crate::cluster::RpcResult;
 
 /// A boxed gRPC response stream.
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -34,8 +36,8 @@ impl<T> Sender<T> {
     }
 }
 
-/// Returns the stream of what `producer` sends, followed by its error if it fails. The producer is canceled when
-/// the client disconnects.
+/// Returns the stream of what `producer` sends, followed by its error if it fails. The producer is
+/// canceled when the client disconnects.
 pub(super) fn produce<T: Send + 'static, F>(
     producer: impl FnOnce(Sender<T>) -> F,
 ) -> Response<ResponseStream<T>>
@@ -53,7 +55,9 @@ where
     // A producer that has panicked or was dropped at shutdown must not look as if it had finished.
     let interrupted = stream::once(task).filter_map(|ended| {
         std::future::ready(
-            ended.err().map(|_| Err(Status::unavailable("the scheduler has interrupted the stream"))),
+            ended
+                .err()
+                .map(|_| Err(Status::unavailable("the scheduler has interrupted the stream"))),
         )
     });
     Response::new(Box::pin(ReceiverStream::new(responses).chain(interrupted)))
@@ -64,26 +68,27 @@ where
 pub(super) struct StreamErrorSlot(Arc<Mutex<Option<Status>>>);
 
 impl StreamErrorSlot {
-    /// Returns the result of an upload to the agent on `node`. An error in the client's stream takes
-    /// precedence over the agent's response, because the agent only saw a truncated upload.
+    /// Returns the result of an upload to the agent on `node`. An error in the client's stream
+    /// takes precedence over the agent's response, because the agent only saw a truncated upload.
     pub(super) fn finish<T>(self, response: RpcResult<T>, node: &NodeName) -> Result<T, Status> {
         self.0.lock().take().map_or(Ok(()), Err)?;
         response.map(Response::into_inner).map_err(|status| relayed(&status, node.as_str()))
     }
 }
 
-/// Forwards a client's request stream to an agent until the stream fails or stalls, or `check` rejects a
-/// message. The returned [`StreamErrorSlot`] receives that error.
+/// Forwards a client's request stream to an agent until the stream fails or stalls, or `check`
+/// rejects a message. The returned [`StreamErrorSlot`] receives that error.
 pub(super) fn forward_until_error<T: Send + 'static>(
     first: T,
     rest: impl Stream<Item = Result<T, Status>> + Send + 'static,
     mut check: impl FnMut(&T) -> Result<(), Status> + Send + 'static,
 ) -> (impl Stream<Item = T> + Send + 'static, StreamErrorSlot) {
     let broken = StreamErrorSlot::default();
-    let rest = unless_stalled(rest, UPLOAD_IDLE_TIMEOUT).scan(broken.clone(), move |noted, message| {
-        let message = message.and_then(|message| check(&message).map(|()| message));
-        std::future::ready(message.map_err(|status| *noted.0.lock() = Some(status)).ok())
-    });
+    let rest =
+        unless_stalled(rest, UPLOAD_IDLE_TIMEOUT).scan(broken.clone(), move |noted, message| {
+            let message = message.and_then(|message| check(&message).map(|()| message));
+            std::future::ready(message.map_err(|status| *noted.0.lock() = Some(status)).ok())
+        });
     (stream::iter([first]).chain(rest), broken)
 }
 
@@ -91,13 +96,17 @@ fn unless_stalled<T>(
     upload: impl Stream<Item = Result<T, Status>>,
     timeout: Duration,
 ) -> impl Stream<Item = Result<T, Status>> {
-    tokio_stream::StreamExt::timeout(upload, timeout)
-        .map(|message| message.unwrap_or_else(|_| Err(Status::deadline_exceeded("the upload has stalled"))))
+    tokio_stream::StreamExt::timeout(upload, timeout).map(|message| {
+        message.unwrap_or_else(|_| Err(Status::deadline_exceeded("the upload has stalled")))
+    })
 }
 
-/// Chains a client's first message and remaining stream into one stream for an agent. If the client's stream
-/// fails, the agent sees a normal end of stream.
-pub(super) fn prepend<T: Send + 'static>(first: T, rest: Streaming<T>) -> impl Stream<Item = T> + Send {
+/// Chains a client's first message and remaining stream into one stream for an agent. If the
+/// client's stream fails, the agent sees a normal end of stream.
+pub(super) fn prepend<T: Send + 'static>(
+    first: T,
+    rest: Streaming<T>,
+) -> impl Stream<Item = T> + Send {
     stream::iter([first]).chain(tokio_stream::StreamExt::map_while(rest, Result::ok))
 }
 
@@ -128,7 +137,10 @@ mod tests {
 
     #[tokio::test]
     async fn stalled_upload_fails() {
-        let upload = unless_stalled(stream::iter([Ok(1)]).chain(stream::pending()), Duration::from_millis(1));
+        let upload = unless_stalled(
+            stream::iter([Ok(1)]).chain(stream::pending()),
+            Duration::from_millis(1),
+        );
         let all: Vec<_> =
             upload.take(2).map(|message| message.map_err(|status| status.code())).collect().await;
         assert_eq!(all, [Ok(1), Err(tonic::Code::DeadlineExceeded)]);

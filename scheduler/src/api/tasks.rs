@@ -1,11 +1,8 @@
 //! `TaskService`.
 
-use super::error::{refusal_status, required};
-use super::image_progress::missing_image;
-use super::kind::{Field, Kind, View, created, reads, render_conditions, spelled, text};
-use super::workloads::labels_of;
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use dray_api::wait::READY;
 use dray_model::ids::TaskId;
 use dray_model::spec::{Container, Labels};
@@ -15,10 +12,15 @@ use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::{Change, Op, Refusal, State, conditions};
 use imbl::OrdMap;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use tonic::{Request, Status};
 use wire::task_service_server::TaskService;
+
+use super::error::{refusal_status, required};
+use super::image_progress::missing_image;
+use super::kind::{Field, Kind, View, created, reads, render_conditions, spelled, text};
+use super::workloads::labels_of;
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 
 #[tonic::async_trait]
 impl TaskService for Api {
@@ -30,11 +32,11 @@ impl TaskService for Api {
     }
 
     async fn pause_task(&self, request: Request<wire::PauseTaskRequest>) -> RpcResult<wire::Task> {
-        let wire::PauseTaskRequest { name, paused, etag, request_id, validate_only } = request.into_inner();
+        let wire::PauseTaskRequest { name, paused, etag, request_id, validate_only } =
+            request.into_inner();
         let paused = required(paused, "paused")?;
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |task| Op::PauseTask {
-            task,
-            paused,
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |task| {
+            Op::PauseTask { task, paused }
         })
         .await
     }
@@ -63,9 +65,15 @@ impl Kind for wire::Task {
         for change in changes {
             match change {
                 Change::Task(id) => drop(touched.insert(id.clone())),
-                Change::Workload(name) => touched.extend(state.tasks_of(name).map(|task| task.id.clone())),
-                Change::Node(name) => touched.extend(state.tasks_on(name).map(|task| task.id.clone())),
-                Change::Migration(id) => touched.extend(state.migration(*id).map(|m| m.task.clone())),
+                Change::Workload(name) => {
+                    touched.extend(state.tasks_of(name).map(|task| task.id.clone()))
+                }
+                Change::Node(name) => {
+                    touched.extend(state.tasks_on(name).map(|task| task.id.clone()))
+                }
+                Change::Migration(id) => {
+                    touched.extend(state.migration(*id).map(|m| m.task.clone()))
+                }
                 _ => {}
             }
         }
@@ -76,11 +84,15 @@ impl Kind for wire::Task {
         let observed = &task.observed;
         let awaited = missing_image(state, task);
         let message = match (reasons.of(task), awaited) {
-            (none, Some(image)) if none.is_empty() => format!("waiting for image {}", image.reference),
+            (none, Some(image)) if none.is_empty() => {
+                format!("waiting for image {}", image.reference)
+            }
             (message, _) => message,
         };
         let mut conditions = conditions::of_task(state, task);
-        for pending in conditions.iter_mut().filter(|one| one.kind == READY && !one.status && !one.failed) {
+        for pending in
+            conditions.iter_mut().filter(|one| one.kind == READY && !one.status && !one.failed)
+        {
             pending.message.clone_from(&message);
         }
         wire::Task {
@@ -108,7 +120,9 @@ impl Kind for wire::Task {
             pause_requested: task.paused,
             paused: observed.paused,
             pinned: state.is_daemon_task(task),
-            node_silent: state.node_of(task).is_some_and(|node| node.silent || state.identity().is_on_hold()),
+            node_silent: state
+                .node_of(task)
+                .is_some_and(|node| node.silent || state.identity().is_on_hold()),
             migration: text(task.migration.as_ref()),
             transfer_phase: wire::TransferPhase::from(migration_activity(state, task)).into(),
             restore: text(task.restore.as_ref()),
@@ -134,8 +148,8 @@ impl Kind for wire::Task {
     }
 }
 
-/// Returns whether a task is frozen or migrating. The migration record may show the freeze before the task's
-/// node reports it.
+/// Returns whether a task is frozen or migrating. The migration record may show the freeze before
+/// the task's node reports it.
 fn migration_activity(state: &State, task: &Task) -> TransferPhase {
     match task.migration.and_then(|id| state.migration(id)).map(|migration| migration.phase) {
         _ if task.observed.phase != TaskPhase::Running => TransferPhase::Idle,
@@ -146,12 +160,13 @@ fn migration_activity(state: &State, task: &Task) -> TransferPhase {
     }
 }
 
-/// Returns the API status of each container of a multi-container task, in template order. Empty for a
-/// single-container task.
+/// Returns the API status of each container of a multi-container task, in template order. Empty for
+/// a single-container task.
 fn render_containers(state: &State, task: &Task) -> Vec<wire::ContainerStatus> {
     let template = state.template_of(task).filter(|t| t.containers.len() > 1);
     let render = |container: &Container| {
-        let reported = task.observed.containers.iter().find(|reported| reported.name == container.name);
+        let reported =
+            task.observed.containers.iter().find(|reported| reported.name == container.name);
         wire::ContainerStatus {
             name: container.name.clone(),
             image: container.image.clone(),

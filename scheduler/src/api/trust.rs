@@ -1,9 +1,8 @@
 //! `TrustService`.
 
-use super::error::{check_violations, invalid, parse_field, parse_optional, refusal_status};
-use super::{Api, WriteOptions};
-use crate::access::auth::user::Credential;
-use crate::cluster::RpcResult;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use dray_model::NodeName;
 use dray_model::validate::label_violations;
 use dray_pki::join;
@@ -13,11 +12,14 @@ use dray_proto::v1 as wire;
 use dray_scheduler_core::trust::{Enrollment, JoinToken, JoinTokenKind, TrustChange, TrustError};
 use dray_scheduler_core::{Op, State};
 use ring::rand::{SystemRandom, generate};
-use std::ops::RangeInclusive;
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 use wire::trust_service_server::TrustService;
+
+use super::error::{check_violations, invalid, parse_field, parse_optional, refusal_status};
+use super::{Api, WriteOptions};
+use crate::access::auth::user::Credential;
+use crate::cluster::RpcResult;
 
 const LIFETIME_DEFAULT_MS: u64 = 3_600_000;
 const LIFETIMES_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 3_600_000;
@@ -33,11 +35,12 @@ impl TrustService for Api {
     ) -> RpcResult<wire::CreateJoinTokenResponse> {
         let wire::CreateJoinTokenRequest { kind, labels, lifetime, validate_only, node } =
             request.into_inner();
-        let kind = match wire::JoinTokenKind::try_from(kind).map_err(|_| invalid("kind", "is unknown"))? {
-            wire::JoinTokenKind::Unspecified | wire::JoinTokenKind::Node => JoinTokenKind::Node,
-            wire::JoinTokenKind::Scheduler => JoinTokenKind::Scheduler,
-            wire::JoinTokenKind::Reusable => JoinTokenKind::Reusable,
-        };
+        let kind =
+            match wire::JoinTokenKind::try_from(kind).map_err(|_| invalid("kind", "is unknown"))? {
+                wire::JoinTokenKind::Unspecified | wire::JoinTokenKind::Node => JoinTokenKind::Node,
+                wire::JoinTokenKind::Scheduler => JoinTokenKind::Scheduler,
+                wire::JoinTokenKind::Reusable => JoinTokenKind::Reusable,
+            };
         let node = parse_optional(&node, "node")?;
         if node.is_some() && kind == JoinTokenKind::Reusable {
             return Err(invalid("node", "must be empty for a reusable token"));
@@ -50,11 +53,16 @@ impl TrustService for Api {
             return Err(invalid("labels", format!("must have at most {LABELS_MAX} entries")));
         }
         check_violations(label_violations(&labels))?;
-        let secret =
-            generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a token"))?;
+        let secret = generate(&SystemRandom::new())
+            .map_err(|_| Status::internal("failed to generate a token"))?;
         let schedulers = addresses(&self.snapshot().await?);
         let key = self.cluster.vault().key();
-        let text = join::JoinToken::new(self.cluster.cluster_id(), schedulers, key.root(), secret.expose());
+        let text = join::JoinToken::new(
+            self.cluster.cluster_id(),
+            schedulers,
+            key.root(),
+            secret.expose(),
+        );
         let text = text.map_err(|error| Status::internal(error.to_string()))?;
         let (id, hash) = join::identify(text.secret());
         let token = JoinToken {
@@ -66,8 +74,11 @@ impl TrustService for Api {
             used_by: None,
         };
         let shown = render_token(&id, &token);
-        self.change_trust(TrustChange::CreateToken { id, token }, WriteOptions::idempotent(validate_only))
-            .await?;
+        self.change_trust(
+            TrustChange::CreateToken { id, token },
+            WriteOptions::idempotent(validate_only),
+        )
+        .await?;
         let text = if validate_only { String::new() } else { text.text() };
         Ok(Response::new(wire::CreateJoinTokenResponse { token: Some(shown), text }))
     }
@@ -92,8 +103,11 @@ impl TrustService for Api {
         if id.len() != join::ID_CHARS {
             return Err(invalid("id", "must be an ID that `clusterctl join-token list` shows"));
         }
-        self.change_trust(TrustChange::DeleteToken { id }, WriteOptions { request_id, validate_only })
-            .await?;
+        self.change_trust(
+            TrustChange::DeleteToken { id },
+            WriteOptions { request_id, validate_only },
+        )
+        .await?;
         Ok(Response::new(wire::DeleteJoinTokenResponse {}))
     }
 
@@ -101,7 +115,8 @@ impl TrustService for Api {
         &self,
         request: Request<wire::ApproveNodeRequest>,
     ) -> RpcResult<wire::ApproveNodeResponse> {
-        let wire::ApproveNodeRequest { name, claims: expected, validate_only } = request.into_inner();
+        let wire::ApproveNodeRequest { name, claims: expected, validate_only } =
+            request.into_inner();
         let node: NodeName = parse_field(&name, "name")?;
         let enrollment = self.read(|state| state.trust().nodes.get(&node).cloned()).await?;
         let text = enrollment.as_ref().and_then(Enrollment::unapproved).unwrap_or_default();
@@ -109,8 +124,11 @@ impl TrustService for Api {
             return Err(refusal_status(TrustError::ClaimsChanged { node }.into()));
         }
         let claims = enrollment.and_then(|one| one.claims).map(Box::new);
-        self.change_trust(TrustChange::Approve { node, claims }, WriteOptions::idempotent(validate_only))
-            .await?;
+        self.change_trust(
+            TrustChange::Approve { node, claims },
+            WriteOptions::idempotent(validate_only),
+        )
+        .await?;
         Ok(Response::new(wire::ApproveNodeResponse { claims: text }))
     }
 
@@ -143,20 +161,22 @@ impl TrustService for Api {
             .is_some_and(|caller| matches!(caller.credential(), Credential::Certificate(_)))
         {
             return Err(Reason::ClusterKey.status(
-                "a rotation would invalidate the certificate that you use; use a token (`clusterctl token create`), or \
-                 a scheduler's Unix socket",
+                "a rotation would invalidate the certificate that you use; use a token \
+                 (`clusterctl token create`), or a scheduler's Unix socket",
             ));
         }
         let validate_only = request.get_ref().validate_only;
         let vault = self.cluster.vault();
         let key = vault.seal_next_key().map_err(|error| Status::internal(format!("{error:#}")))?;
         let state = self
-            .change_trust(TrustChange::StartRotation { key }, WriteOptions::idempotent(validate_only))
+            .change_trust(
+                TrustChange::StartRotation { key },
+                WriteOptions::idempotent(validate_only),
+            )
             .await?;
         if state.trust().rotation.is_none() {
-            return Err(
-                Reason::ClusterKey.status("the schedulers don't all use the newest key yet; try again")
-            );
+            return Err(Reason::ClusterKey
+                .status("the schedulers don't all use the newest key yet; try again"));
         }
         let number = state.trust().key_number() + 1;
         let installed = async {
@@ -165,8 +185,9 @@ impl TrustService for Api {
             }
         };
         let unsaved = |_| {
-            Reason::ClusterKey
-                .status("the rotation has started, but this scheduler failed to save the key; see its log")
+            Reason::ClusterKey.status(
+                "the rotation has started, but this scheduler failed to save the key; see its log",
+            )
         };
         timeout(INSTALL_TIMEOUT, installed).await.map_err(unsaved)?;
         Ok(Response::new(wire::RotateClusterKeyResponse {
@@ -177,7 +198,11 @@ impl TrustService for Api {
 }
 
 impl Api {
-    async fn change_trust(&self, change: TrustChange, options: WriteOptions) -> Result<State, Status> {
+    async fn change_trust(
+        &self,
+        change: TrustChange,
+        options: WriteOptions,
+    ) -> Result<State, Status> {
         Ok(self.write(Op::ChangeTrust(change), options).await?.0)
     }
 }

@@ -1,7 +1,8 @@
 //! Collects a usage history from the nodes that have measured it.
 
-use super::Api;
-use super::error::{parse_field, refusal_status, relayed, required};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use dray_model::{NodeName, TaskId};
 use dray_proto::internal::node_container_service_client::NodeContainerServiceClient;
 use dray_proto::time::WireTime as _;
@@ -9,9 +10,10 @@ use dray_proto::v1::get_usage_history_request::Subject;
 use dray_proto::v1::{GetUsageHistoryRequest, UsageSample};
 use dray_scheduler_core::State;
 use futures::future::join_all;
-use std::collections::BTreeSet;
-use std::time::Duration;
 use tonic::Status;
+
+use super::Api;
+use super::error::{parse_field, refusal_status, relayed, required};
 
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of a task's latest migrations whose sources are asked.
@@ -37,7 +39,9 @@ impl Api {
         };
         let responses =
             join_all(nodes.iter().map(|node| self.history_on(&state, node, request.clone()))).await;
-        if let Some(Err(status)) = responses.first().filter(|_| responses.iter().all(Result::is_err)) {
+        if let Some(Err(status)) =
+            responses.first().filter(|_| responses.iter().all(Result::is_err))
+        {
             return Err(status.clone());
         }
         let mut samples: Vec<UsageSample> = responses.into_iter().flatten().flatten().collect();
@@ -56,7 +60,11 @@ impl Api {
         let mut agent = NodeContainerServiceClient::new(self.agents.channel(node, address)?);
         let response = tokio::time::timeout(HISTORY_TIMEOUT, agent.usage_history(request)).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-        let samples = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner().items;
-        Ok(samples.into_iter().map(|sample| UsageSample { node: node.to_string(), ..sample }).collect())
+        let samples =
+            response.map_err(|status| relayed(&status, node.as_str()))?.into_inner().items;
+        Ok(samples
+            .into_iter()
+            .map(|sample| UsageSample { node: node.to_string(), ..sample })
+            .collect())
     }
 }

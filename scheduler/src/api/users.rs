@@ -1,14 +1,8 @@
 //! `UserService`.
 
-use super::error::{invalid, required};
-use super::kind::{Kind, View, created, reads};
-use super::objects::{changed, stored_as_object};
-use super::stream::ResponseStream;
-use super::{Api, WriteOptions};
-use crate::access::auth::user::{Credential, hash, new_token};
-use crate::access::caller::{Caller, Claim};
-use crate::cluster::RpcResult;
-use crate::raft::error::ReadError;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use dray_api::manifest::Definition;
 use dray_api::spec::Message as _;
 use dray_model::object::user::{TOKEN_LIFETIME_MAX, Token};
@@ -21,10 +15,18 @@ use dray_proto::v1 as wire;
 use dray_scheduler_core::command::NewToken;
 use dray_scheduler_core::{Change, Op, State};
 use ring::rand::{SystemRandom, generate};
-use std::collections::BTreeSet;
-use std::time::Duration;
 use tonic::{Request, Response, Status};
 use wire::user_service_server::UserService;
+
+use super::error::{invalid, required};
+use super::kind::{Kind, View, created, reads};
+use super::objects::{changed, stored_as_object};
+use super::stream::ResponseStream;
+use super::{Api, WriteOptions};
+use crate::access::auth::user::{Credential, hash, new_token};
+use crate::access::caller::{Caller, Claim};
+use crate::cluster::RpcResult;
+use crate::raft::error::ReadError;
 
 const LIFETIME_DEFAULT_MS: u64 = 90 * 24 * 3_600_000;
 const DESCRIPTION_BYTES_MAX: usize = 256;
@@ -41,14 +43,23 @@ impl UserService for Api {
 
     async fn put_user(&self, request: Request<wire::PutUserRequest>) -> RpcResult<wire::User> {
         let wire::PutUserRequest { user, request_id, validate_only } = request.into_inner();
-        self.put_object(Definition::User(required(user, "user")?), WriteOptions { request_id, validate_only })
-            .await
+        self.put_object(
+            Definition::User(required(user, "user")?),
+            WriteOptions { request_id, validate_only },
+        )
+        .await
     }
 
-    async fn delete_user(&self, request: Request<wire::DeleteUserRequest>) -> RpcResult<wire::User> {
-        let wire::DeleteUserRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| Op::DeleteObject { key })
-            .await
+    async fn delete_user(
+        &self,
+        request: Request<wire::DeleteUserRequest>,
+    ) -> RpcResult<wire::User> {
+        let wire::DeleteUserRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |key| {
+            Op::DeleteObject { key }
+        })
+        .await
     }
 
     async fn create_token(
@@ -58,14 +69,19 @@ impl UserService for Api {
         let wire::CreateTokenRequest { name, lifetime, description, renewable, validate_only } =
             request.into_inner();
         let lifetime_ms = lifetime.map_or(LIFETIME_DEFAULT_MS, |_| lifetime.ms());
-        if !(Duration::from_secs(1)..=TOKEN_LIFETIME_MAX).contains(&Duration::from_millis(lifetime_ms)) {
+        if !(Duration::from_secs(1)..=TOKEN_LIFETIME_MAX)
+            .contains(&Duration::from_millis(lifetime_ms))
+        {
             return Err(invalid("lifetime", "must be between 1 second and 10 years"));
         }
         if description.len() > DESCRIPTION_BYTES_MAX {
-            return Err(invalid("description", format!("must be at most {DESCRIPTION_BYTES_MAX} bytes")));
+            return Err(invalid(
+                "description",
+                format!("must be at most {DESCRIPTION_BYTES_MAX} bytes"),
+            ));
         }
-        let random =
-            generate(&SystemRandom::new()).map_err(|_| Status::internal("failed to generate a token"))?;
+        let random = generate(&SystemRandom::new())
+            .map_err(|_| Status::internal("failed to generate a token"))?;
         let (id, text) = new_token(&name, random.expose());
         let token = NewToken {
             user: name.clone(),
@@ -75,7 +91,8 @@ impl UserService for Api {
             lifetime_ms,
             renewable,
         };
-        let (state, _) = self.write(Op::CreateToken(token), WriteOptions::idempotent(validate_only)).await?;
+        let (state, _) =
+            self.write(Op::CreateToken(token), WriteOptions::idempotent(validate_only)).await?;
         let token = state.user_named(&name).and_then(|user| user.status.get(&id)?.as_token());
         Ok(Response::new(wire::CreateTokenResponse {
             token: token.map(|token| render_token(&id, token)),
@@ -84,8 +101,13 @@ impl UserService for Api {
         }))
     }
 
-    async fn renew_token(&self, request: Request<wire::RenewTokenRequest>) -> RpcResult<wire::Token> {
-        let Some(Credential::Token { user, id, .. }) = self.caller.as_deref().map(Caller::credential) else {
+    async fn renew_token(
+        &self,
+        request: Request<wire::RenewTokenRequest>,
+    ) -> RpcResult<wire::Token> {
+        let Some(Credential::Token { user, id, .. }) =
+            self.caller.as_deref().map(Caller::credential)
+        else {
             return Err(invalid(
                 "token",
                 "is missing: the call is authenticated by a certificate or a socket",
@@ -93,22 +115,33 @@ impl UserService for Api {
         };
 
         let op = Op::RenewToken { user: user.clone(), id: id.clone() };
-        let (state, _) = self.write(op, WriteOptions::idempotent(request.get_ref().validate_only)).await?;
+        let (state, _) =
+            self.write(op, WriteOptions::idempotent(request.get_ref().validate_only)).await?;
 
         let token = state.user_named(user).and_then(|user| user.status.get(id)?.as_token());
-        let token = token.ok_or_else(|| Reason::Unauthenticated.status("the token has been revoked"))?;
+        let token =
+            token.ok_or_else(|| Reason::Unauthenticated.status("the token has been revoked"))?;
         Ok(Response::new(render_token(id, token)))
     }
 
-    async fn delete_token(&self, request: Request<wire::DeleteTokenRequest>) -> RpcResult<wire::User> {
+    async fn delete_token(
+        &self,
+        request: Request<wire::DeleteTokenRequest>,
+    ) -> RpcResult<wire::User> {
         let wire::DeleteTokenRequest { name, id, request_id, validate_only } = request.into_inner();
         let op = |_| Op::DeleteToken { user: name.clone(), id };
         self.update(&name, "", WriteOptions { request_id, validate_only }, op).await
     }
 
-    async fn get_identity(&self, _: Request<wire::GetIdentityRequest>) -> RpcResult<wire::Identity> {
-        let identity =
-            self.caller.as_ref().ok_or_else(|| Status::internal("the call has no user"))?.identity();
+    async fn get_identity(
+        &self,
+        _: Request<wire::GetIdentityRequest>,
+    ) -> RpcResult<wire::Identity> {
+        let identity = self
+            .caller
+            .as_ref()
+            .ok_or_else(|| Status::internal("the call has no user"))?
+            .identity();
         Ok(Response::new(wire::Identity {
             user: identity.name.clone(),
             roles: identity.spec.clone().write().roles,
@@ -136,7 +169,8 @@ impl AccessService for Api {
             user_credential::Credential::Authorization(header) => Credential::of_header(&header),
             user_credential::Credential::User(name) => Ok(Credential::Certificate(name)),
         };
-        let credential = credential.map_err(|error| Reason::Unauthenticated.status(error.to_string()))?;
+        let credential =
+            credential.map_err(|error| Reason::Unauthenticated.status(error.to_string()))?;
         let claim = Claim {
             credential,
             address: None,
@@ -159,7 +193,10 @@ impl Kind for wire::User {
     }
 
     fn render(_: &mut View<'_>, object: &StoredObject) -> wire::User {
-        let tokens = object.status.iter().filter_map(|(id, entry)| Some(render_token(id, entry.as_token()?)));
+        let tokens = object
+            .status
+            .iter()
+            .filter_map(|(id, entry)| Some(render_token(id, entry.as_token()?)));
         let mut tokens: Vec<_> = tokens.collect();
         tokens.sort_by_key(|token| token.created_at.ms());
         wire::User {

@@ -1,10 +1,9 @@
 //! `VolumeService`.
 
-use super::error::{invalid, missing, no_node, parse_field, refusal_status, relayed};
-use super::kind::{Field, Kind, View, created, if_match, reads, text};
-use super::stream::{ResponseStream, forward_until_error, relay};
-use super::{Api, WriteOptions};
-use crate::cluster::{RpcResult, try_call};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use dray_model::volume::VolumeBase;
 use dray_model::volume::VolumeReplica;
 use dray_model::{NodeName, TaskId, Volume, VolumeDir, VolumeId};
@@ -19,12 +18,15 @@ use futures::StreamExt;
 use futures::future::join_all;
 use imbl::OrdMap;
 use internal::store_volume_request::Message as RequestMessage;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 use wire::import_volume_request::Message;
 use wire::volume_service_server::VolumeService;
+
+use super::error::{invalid, missing, no_node, parse_field, refusal_status, relayed};
+use super::kind::{Field, Kind, View, created, if_match, reads, text};
+use super::stream::{ResponseStream, forward_until_error, relay};
+use super::{Api, WriteOptions};
+use crate::cluster::{RpcResult, try_call};
 
 /// Timeout for fetching volume usage from a node while listing volumes.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,24 +41,41 @@ impl VolumeService for Api {
         watch_volumes(WatchVolumesRequest) -> WatchVolumesResponse in WatchVolumesStream
     }
 
-    async fn delete_volume(&self, request: Request<wire::DeleteVolumeRequest>) -> RpcResult<wire::Volume> {
-        let wire::DeleteVolumeRequest { name, etag, request_id, validate_only } = request.into_inner();
-        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |id| Op::DeleteVolume { id })
-            .await
+    async fn delete_volume(
+        &self,
+        request: Request<wire::DeleteVolumeRequest>,
+    ) -> RpcResult<wire::Volume> {
+        let wire::DeleteVolumeRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
+        self.delete(&name, &etag, WriteOptions { request_id, validate_only }, |id| {
+            Op::DeleteVolume { id }
+        })
+        .await
     }
 
-    async fn attach_volume(&self, request: Request<wire::AttachVolumeRequest>) -> RpcResult<wire::Volume> {
-        let wire::AttachVolumeRequest { name, to, etag, request_id, validate_only } = request.into_inner();
+    async fn attach_volume(
+        &self,
+        request: Request<wire::AttachVolumeRequest>,
+    ) -> RpcResult<wire::Volume> {
+        let wire::AttachVolumeRequest { name, to, etag, request_id, validate_only } =
+            request.into_inner();
         let id = wire::Volume::id(&name)?;
         let to: VolumeId = parse_field(&to, "to")?;
-        let op =
-            if_match(wire::Volume::change(&id), &etag, Op::AttachVolume { id: id.clone(), to: to.clone() });
+        let op = if_match(
+            wire::Volume::change(&id),
+            &etag,
+            Op::AttachVolume { id: id.clone(), to: to.clone() },
+        );
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
         self.written(&state, &to).map(Response::new)
     }
 
-    async fn move_volume(&self, request: Request<wire::MoveVolumeRequest>) -> RpcResult<wire::Volume> {
-        let wire::MoveVolumeRequest { name, node, etag, request_id, validate_only } = request.into_inner();
+    async fn move_volume(
+        &self,
+        request: Request<wire::MoveVolumeRequest>,
+    ) -> RpcResult<wire::Volume> {
+        let wire::MoveVolumeRequest { name, node, etag, request_id, validate_only } =
+            request.into_inner();
         let node = parse_field(&node, "node")?;
         self.update(&name, &etag, WriteOptions { request_id, validate_only }, |id| Op::MoveVolume {
             id,
@@ -73,8 +92,11 @@ impl VolumeService for Api {
         let task: TaskId = parse_field(&task, "task")?;
         let op = Op::ForceFailover { task: task.clone() };
         let (state, _) = self.write(op, WriteOptions { request_id, validate_only }).await?;
-        let items =
-            state.volumes().of_slot(&task).filter_map(|volume| self.find(&state, &volume.id)).collect();
+        let items = state
+            .volumes()
+            .of_slot(&task)
+            .filter_map(|volume| self.find(&state, &volume.id))
+            .collect();
         Ok(Response::new(wire::FailoverVolumesResponse { items }))
     }
 
@@ -101,31 +123,43 @@ impl VolumeService for Api {
         let created_ms = state.clock_ms();
         check_namespace(&state, task.namespace()).map_err(refusal_status)?;
         drop(state);
-        let (node, address, max_bytes) =
-            target.ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
-        // Use the wall clock as a unique number: other imports, also on other schedulers, may start before
-        // the Raft log advances.
+        let (node, address, max_bytes) = target
+            .ok_or_else(|| no_node("no node is ready to import the volume; start a node agent"))?;
+        // Use the wall clock as a unique number: other imports, also on other schedulers, may start
+        // before the Raft log advances.
         let since = dray_linux::clock::unix_time();
         let number = u64::try_from(since.as_nanos()).unwrap_or(u64::MAX);
         let name = id.map(|id| id.name).unwrap_or_default();
-        let start =
-            internal::StoreVolumeStart { task: task.to_string(), name, max_bytes, created_ms, number };
+        let start = internal::StoreVolumeStart {
+            task: task.to_string(),
+            name,
+            max_bytes,
+            created_ms,
+            number,
+        };
         let (messages, broken) =
-            forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| Ok(()));
-        let messages = messages.map(|message| internal::StoreVolumeRequest { message: Some(message) });
+            forward_until_error(RequestMessage::Start(start), file.map(to_store_message), |_| {
+                Ok(())
+            });
+        let messages =
+            messages.map(|message| internal::StoreVolumeRequest { message: Some(message) });
         let response = self.agents.stream_client(&node, address)?.import_volume(messages).await;
         let stored = broken.finish(response, &node)?.volumes;
         let volumes = stored.iter().map(imported).collect::<Result<Vec<_>, _>>()?;
         let dirs: Vec<VolumeDir> = volumes.iter().map(|volume| volume.dir.clone()).collect();
-        let written =
-            self.write(Op::ImportVolume { node: node.clone(), volumes }, WriteOptions::default()).await;
+        let written = self
+            .write(Op::ImportVolume { node: node.clone(), volumes }, WriteOptions::default())
+            .await;
         let reason = written.as_ref().err().and_then(Reason::of);
         if matches!(reason, Some(Reason::QuotaExceeded | Reason::NotFound | Reason::BeingDeleted)) {
             // If this fails too, the node reports the volumes as unknown ones.
-            let _ = self.write(Op::DiscardImport { node, dirs: dirs.clone() }, WriteOptions::default()).await;
+            let _ = self
+                .write(Op::DiscardImport { node, dirs: dirs.clone() }, WriteOptions::default())
+                .await;
         }
         let (state, _) = written?;
-        let imported = state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir));
+        let imported =
+            state.volumes().all_of_slot(&task).filter(|volume| dirs.contains(&volume.dir));
         let items = imported.filter_map(|volume| self.find(&state, &volume.id)).collect();
         Ok(Response::new(wire::ImportVolumeResponse { items }))
     }
@@ -143,29 +177,35 @@ impl Api {
         let found = self.read(|state| locate_volumes(state, &task, id.as_ref())).await?;
         let (node, address, volumes) = found.map_err(refusal_status)?;
         for volume in volumes.iter().filter(|_| is_audited) {
-            self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}")).await?;
+            self.audit_access(format!("volume/{}", volume.id), "Export", format!("from {node}"))
+                .await?;
         }
-        let dirs = volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
+        let dirs =
+            volumes.iter().map(|volume| (volume.id.base_name().to_owned(), volume.dir.to_string()));
         let request = internal::ReadVolumesRequest { dirs: dirs.collect() };
         let response = self.agents.stream_client(&node, address)?.export_volume(request).await;
         let chunks = response.map_err(|status| relayed(&status, node.as_str()))?.into_inner();
         Ok(relay(chunks, node.to_string()))
     }
 
-    /// Fetches volume usage from a node. Returns `None` on error or timeout, which leaves the usage blank in
-    /// the volume list.
+    /// Fetches volume usage from a node. Returns `None` on error or timeout, which leaves the usage
+    /// blank in the volume list.
     async fn measure(
         &self,
         (node, address): (NodeName, SocketAddr),
         dirs: Vec<String>,
     ) -> Option<internal::MeasureVolumesResponse> {
         let mut agent = self.agents.peer_client(&node, address).ok()?;
-        try_call(USAGE_TIMEOUT, agent.measure_volumes(internal::MeasureVolumesRequest { dirs })).await
+        try_call(USAGE_TIMEOUT, agent.measure_volumes(internal::MeasureVolumesRequest { dirs }))
+            .await
     }
 }
 
 /// Groups the directories of volumes by their node, if that is ready and sending heartbeats.
-fn dirs_by_node(state: &State, volumes: &[wire::Volume]) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> {
+fn dirs_by_node(
+    state: &State,
+    volumes: &[wire::Volume],
+) -> BTreeMap<(NodeName, SocketAddr), Vec<String>> {
     let mut dirs: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for volume in volumes {
         let node = volume.node.parse().ok().and_then(|name| state.node(&name));
@@ -193,8 +233,11 @@ fn imported(stored: &internal::StoredVolume) -> Result<ImportedVolume, Status> {
     Ok(ImportedVolume { id, dir, size_bytes: stored.size_bytes })
 }
 
-/// Converts a chunk of a client's volume upload to the message sent to the node agent that stores the volume.
-fn to_store_message(message: Result<wire::ImportVolumeRequest, Status>) -> Result<RequestMessage, Status> {
+/// Converts a chunk of a client's volume upload to the message sent to the node agent that stores
+/// the volume.
+fn to_store_message(
+    message: Result<wire::ImportVolumeRequest, Status>,
+) -> Result<RequestMessage, Status> {
     match message?.message {
         Some(Message::Chunk(chunk)) => Ok(RequestMessage::Chunk(chunk)),
         Some(Message::Start(_)) | None => Err(invalid("chunk", "is required")),
@@ -210,7 +253,8 @@ fn locate_volumes(
     let volumes: Vec<Volume> = match id {
         Some(id) => vec![state.require_volume(id)?.clone()],
         None => {
-            let unknown = || Refusal::UnknownVolume { id: VolumeId { task: task.clone(), name: "*".into() } };
+            let unknown =
+                || Refusal::UnknownVolume { id: VolumeId { task: task.clone(), name: "*".into() } };
             VolumeGroup::of_slot(state, task).ok_or_else(unknown)?.volumes().cloned().collect()
         }
     };
@@ -220,18 +264,22 @@ fn locate_volumes(
     Ok((node.name.clone(), node.info.peer_address, volumes))
 }
 
-/// Chooses the node for an imported volume: the node with the same task's other volumes, otherwise the
-/// schedulable node with the most free disk space. Also returns its agent's address, and how many bytes it may
-/// import.
+/// Chooses the node for an imported volume: the node with the same task's other volumes, otherwise
+/// the schedulable node with the most free disk space. Also returns its agent's address, and how
+/// many bytes it may import.
 fn import_target(state: &State, slot: &TaskId) -> Option<(NodeName, SocketAddr, u64)> {
     let others: Vec<&NodeName> = state.volumes().of_slot(slot).map(|other| &other.node).collect();
     let best = state.ready_nodes().max_by_key(|node| {
         (others.contains(&&node.name), node.is_schedulable(), state.free(node).disk_bytes)
     })?;
-    // A sparse volume, which reserves less than its size, can be restored even if no node could reserve the
-    // full size.
-    let sparse = state.volumes().all_of_slot(slot).filter(|volume| volume.reserved_bytes < volume.size_bytes);
-    let max_bytes = sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
+    // A sparse volume, which reserves less than its size, can be restored even if no node could
+    // reserve the full size.
+    let sparse = state
+        .volumes()
+        .all_of_slot(slot)
+        .filter(|volume| volume.reserved_bytes < volume.size_bytes);
+    let max_bytes =
+        sparse.map(|volume| volume.size_bytes).fold(state.free(best).disk_bytes, u64::max);
     Some((best.name.clone(), best.info.peer_address, max_bytes))
 }
 

@@ -1,26 +1,32 @@
-//! API watches, as in Kubernetes. A watch sends all current objects and then changes, each with the object's
-//! state at send time. Any scheduler can serve a watch, because all apply the same Raft log.
+//! API watches, as in Kubernetes. A watch sends all current objects and then changes, each with the
+//! object's state at send time. Any scheduler can serve a watch, because all apply the same Raft
+//! log.
 //!
-//! A response's `index` is the log index up to which all changes have been sent. Only the last response of a
-//! batch carries the new index, so a watch that is interrupted mid-batch repeats the batch when it resumes.
+//! A response's `index` is the log index up to which all changes have been sent. Only the last
+//! response of a batch carries the new index, so a watch that is interrupted mid-batch repeats the
+//! batch when it resumes.
 //!
-//! A slow watcher costs a short queue and one hash per object. The changes that it falls behind on are coalesced.
+//! A slow watcher costs a short queue and one hash per object. The changes that it falls behind on
+//! are coalesced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dray_proto::status::Reason;
+use dray_proto::v1::WatchEventType;
+use dray_scheduler_core::State;
+use dray_scheduler_core::hash::digest;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Status;
 
 use super::Api;
 use super::kind::{Kind, RECHECK_INTERVAL, Selection, View};
 use super::stream::{ResponseStream, Sender, produce};
 use crate::cluster::{RpcResult, STALENESS_MAX};
 use crate::raft::ring::Compacted;
-use dray_proto::status::Reason;
-use dray_proto::v1::WatchEventType;
-use dray_scheduler_core::State;
-use dray_scheduler_core::hash::digest;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Status;
 
-/// Number of objects that are rendered from one snapshot. No snapshot is kept while waiting for the client.
+/// Number of objects that are rendered from one snapshot. No snapshot is kept while waiting for the
+/// client.
 const CHUNK_LEN: usize = 256;
 /// A chunk of large objects ends earlier, at this size.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -32,7 +38,8 @@ impl From<Compacted> for Status {
 }
 
 impl Api {
-    /// Starts a watch after a log index, or with all objects if that is zero. `message` builds each response.
+    /// Starts a watch after a log index, or with all objects if that is zero. `message` builds each
+    /// response.
     pub(super) async fn watch<K: Kind, M: Send + 'static>(
         &self,
         selection: Selection<K>,
@@ -42,7 +49,8 @@ impl Api {
         let state = self.snapshot().await?;
         if after_index > state.applied() {
             let message = format!(
-                "index {after_index} is ahead of the cluster's log; list again and watch from the returned index"
+                "index {after_index} is ahead of the cluster's log; list again and watch from the \
+                 returned index"
             );
             return Err(Reason::Compacted.status(message));
         }
@@ -51,7 +59,17 @@ impl Api {
         let volatile = BTreeSet::new();
         let is_catching_up = after_index > 0;
         Ok(produce(move |out| {
-            Watch { api, selection, index: after_index, is_catching_up, sent, volatile, message, out }.run()
+            Watch {
+                api,
+                selection,
+                index: after_index,
+                is_catching_up,
+                sent,
+                volatile,
+                message,
+                out,
+            }
+            .run()
         }))
     }
 }
@@ -63,7 +81,8 @@ struct Watch<K: Kind, M> {
     index: u64,
     /// Whether this is the first batch of a resumed watch, whose client may have any object.
     is_catching_up: bool,
-    /// The objects that the client has, each with its hash as it was last sent, or zero if that is unknown.
+    /// The objects that the client has, each with its hash as it was last sent, or zero if that is
+    /// unknown.
     sent: BTreeMap<K::Id, u64>,
     /// The objects that can change without a log entry that affects them.
     volatile: BTreeSet<K::Id>,
@@ -82,8 +101,9 @@ impl<K: Kind, M> Watch<K, M> {
         let mut recheck_at = Instant::now();
         loop {
             let (state, changes) = raft.view_with_ring(|state, ring| {
-                ring.after(self.index)
-                    .map(|changes| (state.clone(), changes.into_iter().cloned().collect::<Vec<_>>()))
+                ring.after(self.index).map(|changes| {
+                    (state.clone(), changes.into_iter().cloned().collect::<Vec<_>>())
+                })
             })?;
             let mut ids = K::affected(&state, &changes.iter().collect());
             let index = state.applied();
@@ -110,7 +130,8 @@ impl<K: Kind, M> Watch<K, M> {
         }
     }
 
-    /// Sends the existing objects. A resumed watch instead finds those that may have changed unnoticed.
+    /// Sends the existing objects. A resumed watch instead finds those that may have changed
+    /// unnoticed.
     async fn start(&mut self) -> Result<(), Status> {
         let (state, since_ms) = self
             .api
@@ -132,7 +153,8 @@ impl<K: Kind, M> Watch<K, M> {
         self.out.send((self.message)(WatchEventType::Synced, None, index)).await
     }
 
-    /// Sends those objects that the client lacks, the last one with `index`. Returns how long rendering took.
+    /// Sends those objects that the client lacks, the last one with `index`. Returns how long
+    /// rendering took.
     async fn send(&mut self, ids: Vec<K::Id>, index: u64) -> Result<Duration, Status> {
         let mut held = None;
         let mut busy = Duration::ZERO;
@@ -156,8 +178,8 @@ impl<K: Kind, M> Watch<K, M> {
         Ok(busy)
     }
 
-    /// Returns the objects that differ from what the client has, and marks them as sent. An object that isn't
-    /// selected counts as deleted.
+    /// Returns the objects that differ from what the client has, and marks them as sent. An object
+    /// that isn't selected counts as deleted.
     fn updates<'a>(
         &mut self,
         state: &State,
@@ -169,7 +191,8 @@ impl<K: Kind, M> Watch<K, M> {
         while bytes < CHUNK_BYTES
             && let Some(id) = ids.next()
         {
-            let record = K::table(state).get(id).filter(|record| self.selection.selects(state, id, record));
+            let record =
+                K::table(state).get(id).filter(|record| self.selection.selects(state, id, record));
             if K::IS_APPEND_ONLY {
                 updates.extend(record.map(|record| (WatchEventType::Put, view.render(id, record))));
                 continue;

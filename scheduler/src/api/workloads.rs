@@ -1,10 +1,8 @@
 //! `WorkloadService`.
 
-use super::apply::ApplyOptions;
-use super::error::{refusal_status, required};
-use super::kind::{Field, Kind, NO_LABELS, View, created, if_match, reads, render_conditions, spelled, text};
-use super::{Api, WriteOptions};
-use crate::cluster::RpcResult;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use dray_api::manifest::Definition;
 use dray_api::wait::{READY, last_release, release};
 use dray_model::ids::WorkloadName;
@@ -17,10 +15,16 @@ use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use dray_scheduler_core::{Change, Op, Refusal, Reply, State, conditions};
 use imbl::OrdMap;
-use std::collections::BTreeSet;
-use std::sync::Arc;
 use tonic::{Request, Response, Status};
 use wire::workload_service_server::WorkloadService;
+
+use super::apply::ApplyOptions;
+use super::error::{refusal_status, required};
+use super::kind::{
+    Field, Kind, NO_LABELS, View, created, if_match, reads, render_conditions, spelled, text,
+};
+use super::{Api, WriteOptions};
+use crate::cluster::RpcResult;
 
 #[tonic::async_trait]
 impl WorkloadService for Api {
@@ -30,12 +34,16 @@ impl WorkloadService for Api {
         watch_workloads(WatchWorkloadsRequest) -> WatchWorkloadsResponse in WatchWorkloadsStream
     }
 
-    async fn wait_workload(&self, request: Request<wire::WaitWorkloadRequest>) -> RpcResult<wire::Workload> {
+    async fn wait_workload(
+        &self,
+        request: Request<wire::WaitWorkloadRequest>,
+    ) -> RpcResult<wire::Workload> {
         let wire::WaitWorkloadRequest { name, condition, timeout, revision } = request.into_inner();
         if !condition.is_empty() && !condition.eq_ignore_ascii_case(READY) {
             return self.wait(&name, &condition, timeout, |_, condition| condition.into()).await;
         }
-        let revision = if revision == 0 { last_release(self.get(&name).await?.get_ref()) } else { revision };
+        let revision =
+            if revision == 0 { last_release(self.get(&name).await?.get_ref()) } else { revision };
         self.wait(&name, READY, timeout, |workload, _| release(workload, revision)).await
     }
 
@@ -43,10 +51,13 @@ impl WorkloadService for Api {
         &self,
         request: Request<wire::ApplyWorkloadRequest>,
     ) -> RpcResult<wire::ApplyWorkloadResponse> {
-        let wire::ApplyWorkloadRequest { workload, request_id, validate_only } = request.into_inner();
+        let wire::ApplyWorkloadRequest { workload, request_id, validate_only } =
+            request.into_inner();
         let definition = Definition::Workload(required(workload, "workload")?);
-        let options =
-            ApplyOptions { write: WriteOptions { request_id, validate_only }, ..Default::default() };
+        let options = ApplyOptions {
+            write: WriteOptions { request_id, validate_only },
+            ..Default::default()
+        };
         match self.apply_one(definition, options).await?.1 {
             wire::apply_result::Result::Workload(response) => Ok(Response::new(response)),
             _ => Err(Status::internal("a workload was applied as another kind")),
@@ -60,8 +71,12 @@ impl WorkloadService for Api {
         let wire::DeleteWorkloadRequest { name, volumes, etag, request_id, validate_only } =
             request.into_inner();
         let op = |name| Op::DeleteWorkload { name, volumes };
-        let deleted =
-            self.delete::<wire::Workload>(&name, &etag, WriteOptions { request_id, validate_only }, op);
+        let deleted = self.delete::<wire::Workload>(
+            &name,
+            &etag,
+            WriteOptions { request_id, validate_only },
+            op,
+        );
         let mut deleted = deleted.await?;
         deleted.get_mut().status.get_or_insert_default().deleting = true;
         Ok(deleted)
@@ -74,10 +89,12 @@ impl WorkloadService for Api {
         let wire::ScaleWorkloadRequest { name, replicas, etag, request_id, validate_only } =
             request.into_inner();
         let name = wire::Workload::id(&name)?;
-        let op = Op::ScaleWorkload { name: name.clone(), replicas: required(replicas, "replicas")? };
+        let op =
+            Op::ScaleWorkload { name: name.clone(), replicas: required(replicas, "replicas")? };
         let op = if_match(wire::Workload::change(&name), &etag, op);
         let (state, reply) = self.write(op, WriteOptions { request_id, validate_only }).await?;
-        let warnings = if let Reply::Workload { warnings, .. } = reply { warnings } else { Vec::new() };
+        let warnings =
+            if let Reply::Workload { warnings, .. } = reply { warnings } else { Vec::new() };
         Ok(Response::new(wire::ScaleWorkloadResponse {
             workload: Some(self.written(&state, &name)?),
             warnings,
@@ -88,33 +105,42 @@ impl WorkloadService for Api {
         &self,
         request: Request<wire::RestartWorkloadRequest>,
     ) -> RpcResult<wire::Workload> {
-        let wire::RestartWorkloadRequest { name, etag, request_id, validate_only } = request.into_inner();
+        let wire::RestartWorkloadRequest { name, etag, request_id, validate_only } =
+            request.into_inner();
         let state = self.snapshot().await?;
         let id = wire::Workload::id(&name)?;
         let options = WriteOptions { request_id, validate_only };
         self.authorize(&[format!("workload/{id}")], options.detail()).await?;
-        let containers = &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
-        for container in
-            containers.iter().filter(|one| one.image_pull_policy == PullPolicy::Always && !validate_only)
+        let containers =
+            &state.require_workload(&id).map_err(refusal_status)?.spec.template.containers;
+        for container in containers
+            .iter()
+            .filter(|one| one.image_pull_policy == PullPolicy::Always && !validate_only)
         {
             self.ensure_image(id.namespace(), container, None).await?;
         }
         self.update(&name, &etag, options, |name| Op::RestartWorkload { name }).await
     }
 
-    async fn undo_workload(&self, request: Request<wire::UndoWorkloadRequest>) -> RpcResult<wire::Workload> {
-        let wire::UndoWorkloadRequest { name, to, etag, request_id, validate_only } = request.into_inner();
+    async fn undo_workload(
+        &self,
+        request: Request<wire::UndoWorkloadRequest>,
+    ) -> RpcResult<wire::Workload> {
+        let wire::UndoWorkloadRequest { name, to, etag, request_id, validate_only } =
+            request.into_inner();
         let op = |name| Op::UndoWorkload { name, to: (to > 0).then_some(to) };
         self.update(&name, &etag, WriteOptions { request_id, validate_only }, op).await
     }
 
-    async fn pause_rollout(&self, request: Request<wire::PauseRolloutRequest>) -> RpcResult<wire::Workload> {
+    async fn pause_rollout(
+        &self,
+        request: Request<wire::PauseRolloutRequest>,
+    ) -> RpcResult<wire::Workload> {
         let wire::PauseRolloutRequest { name, paused, etag, request_id, validate_only } =
             request.into_inner();
         let paused = required(paused, "paused")?;
-        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |name| Op::PauseUpdate {
-            name,
-            paused,
+        self.update(&name, &etag, WriteOptions { request_id, validate_only }, |name| {
+            Op::PauseUpdate { name, paused }
         })
         .await
     }
@@ -124,7 +150,8 @@ impl Kind for wire::Workload {
     type Id = WorkloadName;
     type Record = Arc<Workload>;
 
-    const FIELDS: &[Field<Self>] = &[("type", |workload| spelled!(WorkloadType, workload.spec.kind))];
+    const FIELDS: &[Field<Self>] =
+        &[("type", |workload| spelled!(WorkloadType, workload.spec.kind))];
 
     fn table(state: &State) -> &OrdMap<WorkloadName, Arc<Workload>> {
         state.workloads()
@@ -159,13 +186,19 @@ impl Kind for wire::Workload {
         &workload.labels
     }
 
-    /// Until a workload is ready, its conditions depend on the time and on why its tasks are pending.
+    /// Until a workload is ready, its conditions depend on the time and on why its tasks are
+    /// pending.
     fn is_volatile(state: &State, workload: &Arc<Workload>, since_ms: u64) -> bool {
-        conditions::of_workload(state, workload, since_ms).iter().any(|one| one.kind == READY && !one.status)
+        conditions::of_workload(state, workload, since_ms)
+            .iter()
+            .any(|one| one.kind == READY && !one.status)
     }
 }
 
-fn render_status(View { state, now_ms, .. }: &View<'_>, workload: &Workload) -> wire::WorkloadStatus {
+fn render_status(
+    View { state, now_ms, .. }: &View<'_>,
+    workload: &Workload,
+) -> wire::WorkloadStatus {
     let counts = TaskCounts::of(state, workload);
     wire::WorkloadStatus {
         conditions: render_conditions(conditions::of_workload(state, workload, *now_ms)),
@@ -177,9 +210,10 @@ fn render_status(View { state, now_ms, .. }: &View<'_>, workload: &Workload) -> 
         succeeded: counts.succeeded,
         service_ip: text(workload.service_ip.as_ref()),
         deleting: workload.deleting,
-        rollout: workload
-            .rollout
-            .map(|rollout| wire::Rollout { from: rollout.from.unwrap_or_default(), paused: rollout.paused }),
+        rollout: workload.rollout.map(|rollout| wire::Rollout {
+            from: rollout.from.unwrap_or_default(),
+            paused: rollout.paused,
+        }),
         revisions: workload.revisions.iter().map(render_revision).collect(),
         runs: workload.runs.iter().map(render_run).collect(),
         next_run_at: from_ms(conditions::next_run_ms(workload).unwrap_or_default()),

@@ -1,5 +1,5 @@
-//! Writes. Each is first rehearsed on a snapshot, so that what would be refused never reaches the Raft log. A dry run
-//! ends there.
+//! Writes. Each is first rehearsed on a snapshot, so that what would be refused never reaches the
+//! Raft log. A dry run ends there.
 
 use dray_model::limits::{COMMAND_BYTES_MAX, stored_bytes};
 use dray_scheduler_core::command::Precondition;
@@ -20,14 +20,19 @@ pub(super) type Written = Result<(State, Reply), Refusal>;
 
 impl Api {
     /// Authorizes and proposes `op`, and returns the resulting state and the reply.
-    pub(super) async fn write(&self, op: Op, options: WriteOptions) -> Result<(State, Reply), Status> {
+    pub(super) async fn write(
+        &self,
+        op: Op,
+        options: WriteOptions,
+    ) -> Result<(State, Reply), Status> {
         options.check()?;
         self.authorize(&objects_of(&op), options.detail()).await?;
         self.write_checked(&self.stale_snapshot(), op, options, None).await?.map_err(refusal_status)
     }
 
-    /// Like [`Api::write`], for a caller that has checked the options, has authorized the write, and inspects a
-    /// refusal. `before` must be from after a read barrier, unless a precondition makes up for that.
+    /// Like [`Api::write`], for a caller that has checked the options, has authorized the write,
+    /// and inspects a refusal. `before` must be from after a read barrier, unless a precondition
+    /// makes up for that.
     pub(super) async fn write_checked(
         &self,
         before: &State,
@@ -37,7 +42,9 @@ impl Api {
     ) -> Result<Written, Status> {
         // A user can't use up the request IDs of others.
         let request_id = match self.user() {
-            Some(user) if !options.request_id.is_empty() => format!("{user}/{}", options.request_id),
+            Some(user) if !options.request_id.is_empty() => {
+                format!("{user}/{}", options.request_id)
+            }
             _ => self.cluster.new_request_id(),
         };
         let is_retry = before.has_applied(&request_id) && !options.validate_only;
@@ -74,7 +81,8 @@ impl Api {
         }
     }
 
-    /// Applies a command to a copy of the state, and asks the nodes about the ports that it would publish.
+    /// Applies a command to a copy of the state, and asks the nodes about the ports that it would
+    /// publish.
     async fn rehearse(
         &self,
         before: &State,
@@ -104,7 +112,10 @@ pub(super) struct WriteOptions {
 impl WriteOptions {
     pub(super) fn check(&self) -> Result<(), Status> {
         if self.request_id.len() > REQUEST_ID_BYTES_MAX {
-            return Err(invalid("request_id", format!("must be at most {REQUEST_ID_BYTES_MAX} bytes")));
+            return Err(invalid(
+                "request_id",
+                format!("must be at most {REQUEST_ID_BYTES_MAX} bytes"),
+            ));
         }
         Ok(())
     }

@@ -1,14 +1,15 @@
 //! Whether this scheduler can serve the API, as the gRPC health service and `/readyz` report it.
 
-use crate::cluster::{Cluster, FRESHNESS_INTERVAL};
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-/// Returns why this scheduler can't serve reads and writes now, or `None` if it can. A scheduler forgets its leader
-/// one election timeout after it has lost contact with a quorum.
+use crate::cluster::{Cluster, FRESHNESS_INTERVAL};
+
+/// Returns why this scheduler can't serve reads and writes now, or `None` if it can. A scheduler
+/// forgets its leader one election timeout after it has lost contact with a quorum.
 pub fn problem(cluster: &Cluster) -> Option<&'static str> {
     let raft = cluster.handle();
     if raft.cluster_id().is_none() {
@@ -23,8 +24,8 @@ pub fn problem(cluster: &Cluster) -> Option<&'static str> {
 /// Returns the routes `/healthz`, which says that the process runs, and `/readyz`.
 pub fn router(cluster: Cluster) -> Router {
     let ready = move || {
-        let unready =
-            problem(&cluster).map(|problem| (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n")));
+        let unready = problem(&cluster)
+            .map(|problem| (StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n")));
         std::future::ready(unready.unwrap_or_else(|| (StatusCode::OK, "ok\n".into())))
     };
     Router::new().route("/healthz", get(async || "ok\n")).route("/readyz", get(ready))
@@ -36,8 +37,11 @@ pub async fn report(cluster: Cluster, reporter: HealthReporter) {
     let mut applied = cluster.handle().subscribe_applied();
     let mut reported = None;
     loop {
-        let now =
-            if problem(&cluster).is_none() { ServingStatus::Serving } else { ServingStatus::NotServing };
+        let now = if problem(&cluster).is_none() {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        };
         if reported.replace(now) != Some(now) {
             reporter.set_service_status("", now).await;
         }

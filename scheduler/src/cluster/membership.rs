@@ -1,8 +1,9 @@
-//! A scheduler's own part in the membership: checking that it fits in, announcing its address, and noticing that it
-//! was removed.
+//! A scheduler's own part in the membership: checking that it fits in, announcing its address, and
+//! noticing that it was removed.
 
-use crate::cluster::Cluster;
-use crate::raft::log::quarantine;
+use std::path::Path;
+use std::time::Duration;
+
 use anyhow::{Result, bail};
 use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::Peer;
@@ -11,10 +12,11 @@ use dray_proto::status::Reason;
 use dray_scheduler_core::Op;
 use dray_scheduler_core::membership::MembershipChange;
 use futures::future::join_all;
-use std::path::Path;
-use std::time::Duration;
 use tokio::time::sleep;
 use tonic::Status;
+
+use crate::cluster::Cluster;
+use crate::raft::log::quarantine;
 
 /// Interval between a scheduler's announcements to the other members.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -22,25 +24,30 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The error with which a scheduler exits once the cluster has removed it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "this scheduler was removed from the cluster; `clusterctl leave --only scheduler --yes` on its machine deletes its data and the cluster key"
+    "this scheduler was removed from the cluster; `clusterctl leave --only scheduler --yes` on \
+     its machine deletes its data and the cluster key"
 )]
 pub struct Removed;
 
 /// Checks a starting scheduler against those that run.
 ///
 /// # Errors
-/// Fails if their lease settings differ. A copy of a scheduler that still runs at another address is quarantined, or
-/// it would take the original's place as soon as that restarts.
+/// Fails if their lease settings differ. A copy of a scheduler that still runs at another address
+/// is quarantined, or it would take the original's place as soon as that restarts.
 pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     let own = cluster.local_status();
     let members = cluster.peers().members();
     let logged = members.current().get(&own.id).map(|member| member.address);
     if let Some(former) = logged.filter(|logged| *logged != cluster.address()) {
-        let channel = cluster.peers().connect(former, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
-        let is_twin = |other: VoterStatus| other.cluster_id == own.cluster_id && other.nonce != own.nonce;
+        let channel =
+            cluster.peers().connect(former, ExpectedPeer::Exactly(Peer::Scheduler(own.id)))?;
+        let is_twin =
+            |other: VoterStatus| other.cluster_id == own.cluster_id && other.nonce != own.nonce;
         if cluster.fetch_status(channel).await.is_ok_and(is_twin) {
-            let reason =
-                format!("scheduler {} already runs at {former}, and its copy could vote twice", own.id);
+            let reason = format!(
+                "scheduler {} already runs at {former}, and its copy could vote twice",
+                own.id
+            );
             return Err(quarantine(data_dir, reason).into());
         }
     }
@@ -53,7 +60,9 @@ pub async fn check_start(cluster: &Cluster, data_dir: &Path) -> Result<()> {
     }
     let statuses = cluster.statuses().await;
     let mut others = statuses.iter().filter(|other| other.reachable);
-    others.find_map(|other| timing_difference(&own, other)).map_or(Ok(()), |difference| bail!(difference))
+    others
+        .find_map(|other| timing_difference(&own, other))
+        .map_or(Ok(()), |difference| bail!(difference))
 }
 
 /// The error with which `cluster` refuses calls from its former member `id`.
@@ -62,32 +71,38 @@ pub fn removal(cluster: &Cluster, id: u64) -> Status {
         .status(format!("scheduler {id} was removed from cluster {}", cluster.cluster_id()))
 }
 
-/// Whether an error says that this scheduler was removed from its own cluster, and not from another with the same CA.
+/// Whether an error says that this scheduler was removed from its own cluster, and not from another
+/// with the same CA.
 pub fn is_removal(cluster: &Cluster, error: &Status) -> bool {
     Reason::of(error) == Some(Reason::SchedulerRemoved)
         && error.message() == removal(cluster, cluster.id()).message()
 }
 
-/// A leader reschedules a lost node's tasks after its own `loss_ms`. If the previous leader granted longer leases,
-/// the node would still be running them.
+/// A leader reschedules a lost node's tasks after its own `loss_ms`. If the previous leader granted
+/// longer leases, the node would still be running them.
 pub fn timing_difference(one: &VoterStatus, other: &VoterStatus) -> Option<String> {
     let settings = |status: &VoterStatus| {
-        format!("scheduler {} has lease_ms = {} and loss_ms = {}", status.id, status.lease_ms, status.loss_ms)
+        format!(
+            "scheduler {} has lease_ms = {} and loss_ms = {}",
+            status.id, status.lease_ms, status.loss_ms
+        )
     };
     ((one.lease_ms, one.loss_ms) != (other.lease_ms, other.loss_ms)).then(|| {
         format!(
-            "{}, but {}, so tasks of a lost node could run twice; use the same [timing] on all schedulers. To change \
-             it, stop all schedulers, wait for the longer lease_ms, and start them again",
+            "{}, but {}, so tasks of a lost node could run twice; use the same [timing] on all \
+             schedulers. To change it, stop all schedulers, wait for the longer lease_ms, and \
+             start them again",
             settings(other),
             settings(one)
         )
     })
 }
 
-/// Announces this scheduler's address to the other members and in the log, until one says that it was removed.
+/// Announces this scheduler's address to the other members and in the log, until one says that it
+/// was removed.
 ///
-/// The scheduler's own log doesn't decide that: until another member has persisted the commit of the removal, that
-/// member may still need this one's vote.
+/// The scheduler's own log doesn't decide that: until another member has persisted the commit of
+/// the removal, that member may still need this one's vote.
 pub async fn announce(cluster: &Cluster) -> Removed {
     let id = cluster.id();
     let address = cluster.address();
@@ -116,12 +131,16 @@ mod tests {
 
     #[test]
     fn timing_mismatch_names_the_other_scheduler() {
-        let status = |id, lease_ms, loss_ms| VoterStatus { id, lease_ms, loss_ms, ..VoterStatus::default() };
+        let status =
+            |id, lease_ms, loss_ms| VoterStatus { id, lease_ms, loss_ms, ..VoterStatus::default() };
         let own = status(1, 10, 15);
         assert_eq!(timing_difference(&own, &status(2, 10, 15)), None);
         for (lease_ms, loss_ms) in [(11, 15), (10, 16)] {
             let message = timing_difference(&own, &status(2, lease_ms, loss_ms)).unwrap();
-            assert!(message.starts_with(&format!("scheduler 2 has lease_ms = {lease_ms}")), "{message}");
+            assert!(
+                message.starts_with(&format!("scheduler 2 has lease_ms = {lease_ms}")),
+                "{message}"
+            );
         }
     }
 }

@@ -1,7 +1,9 @@
-//! Backups of the cluster's state. Every scheduler writes its own, so they need neither a leader nor a quorum.
+//! Backups of the cluster's state. Every scheduler writes its own, so they need neither a leader
+//! nor a quorum.
 
-use crate::cluster::Cluster;
-use crate::config::StateBackup;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
 use anyhow::{Context as _, Result};
 use dray_linux::clock::unix_ms;
 use dray_linux::file::replace_file_durably;
@@ -9,9 +11,10 @@ use dray_pki::backup::Summary;
 use dray_scheduler_core::State;
 use dray_scheduler_core::codec::RELEASE;
 use dray_scheduler_core::consensus::Backup;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;
+
+use crate::cluster::Cluster;
+use crate::config::StateBackup;
 
 /// Interval between checks whether a backup is due, and so between retries.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -88,7 +91,9 @@ async fn back_up(
         && let Some((_, newest)) = list(&settings.dir, &prefix(cluster))?.pop()
         && copied.as_ref() != Some(&newest)
     {
-        copy(command, &newest, data_dir).await.context("`copy_command` failed; see the scheduler's log")?;
+        copy(command, &newest, data_dir)
+            .await
+            .context("`copy_command` failed; see the scheduler's log")?;
         *copied = Some(newest);
     }
     Ok(())
@@ -96,24 +101,36 @@ async fn back_up(
 
 async fn copy(script: &str, backup: &Path, data_dir: &Path) -> Result<()> {
     let mut command = tokio::process::Command::new("sh");
-    command.args(["-c", script]).env("DRAY_BACKUP", backup).current_dir(data_dir).kill_on_drop(true);
+    command
+        .args(["-c", script])
+        .env("DRAY_BACKUP", backup)
+        .current_dir(data_dir)
+        .kill_on_drop(true);
 
     let status = tokio::time::timeout(COPY_TIMEOUT, command.status()).await??;
     anyhow::ensure!(status.success(), "{status}");
     Ok(())
 }
 
-fn write_if_due(cluster: &Cluster, StateBackup { dir, interval, keep, .. }: &StateBackup) -> Result<()> {
+fn write_if_due(
+    cluster: &Cluster,
+    StateBackup { dir, interval, keep, .. }: &StateBackup,
+) -> Result<()> {
     // A state on hold may be outdated, and must not displace better backups.
-    if cluster.handle().view(|state| state.identity().cluster().is_none() || state.identity().is_on_hold()) {
+    if cluster
+        .handle()
+        .view(|state| state.identity().cluster().is_none() || state.identity().is_on_hold())
+    {
         return Ok(());
     }
     let prefix = prefix(cluster);
-    let mut files = list(dir, &prefix).with_context(|| format!("failed to list {}", dir.display()))?;
+    let mut files =
+        list(dir, &prefix).with_context(|| format!("failed to list {}", dir.display()))?;
     if files.iter().any(|(written, _)| written.elapsed().is_ok_and(|age| age < *interval)) {
         return Ok(());
     }
-    let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
+    let time =
+        humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace([':', '-'], "");
     let path = dir.join(format!("{prefix}{time}{EXTENSION}"));
     replace_file_durably(&path, &create(cluster)?)
         .with_context(|| format!("failed to write {}", path.display()))?;

@@ -1,15 +1,16 @@
-//! Renews the certificates of daemons, tells them whom to trust, and carries out rotations of the cluster key.
+//! Renews the certificates of daemons, tells them whom to trust, and carries out rotations of the
+//! cluster key.
 //!
 //! ```text
 //! rotation starts -> every scheduler saves the new key -> daemons trust both CAs, and get certificates from the new
 //!                 -> rotation finishes: the old CA is dropped -> the leader encrypts the secrets with the new key
 //! ```
 //!
-//! A node that misses a rotation recognizes the schedulers by their cross-signed CA, and they recognize its key.
+//! A node that misses a rotation recognizes the schedulers by their cross-signed CA, and they
+//! recognize its key.
 
-use crate::cluster::Cluster;
-use crate::cluster::vault::Vault;
-use crate::config::Config;
+use std::time::Duration;
+
 use anyhow::Context as _;
 use dray_pki::authority::CertificateSubject;
 use dray_pki::tls::{Certificate, Credentials, Peer, PublicKey};
@@ -17,10 +18,13 @@ use dray_proto::internal::{Renewal, VoterStatus};
 use dray_scheduler_core::trust::TrustChange;
 use dray_scheduler_core::{Op, State};
 use imbl::OrdMap;
-use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tonic::Status;
+
+use crate::cluster::Cluster;
+use crate::cluster::vault::Vault;
+use crate::config::Config;
 
 /// Interval at which a scheduler updates its own key and credentials.
 const RENEW_INTERVAL: Duration = Duration::from_millis(250);
@@ -60,7 +64,8 @@ impl Renewer {
         let (oldest, revoked) = cluster
             .handle()
             .view(|state| (oldest_trusted(state, key.number()), state.trust().revoked.clone()));
-        let lifetime_ms = u64::try_from(cluster.certificate_lifetime().as_millis()).unwrap_or(u64::MAX);
+        let lifetime_ms =
+            u64::try_from(cluster.certificate_lifetime().as_millis()).unwrap_or(u64::MAX);
         // A certificate's expiry is rounded up to a second.
         let is_fresh = (lifetime_ms / 3 * 2..=lifetime_ms + 1000)
             .contains(&self.subject.expires_ms.saturating_sub(time_ms));
@@ -71,9 +76,11 @@ impl Renewer {
         }
         let mut certificate = String::new();
         if is_due {
-            let subject = CertificateSubject { expires_ms: time_ms + lifetime_ms, ..self.subject.clone() };
-            certificate =
-                key.issue(&subject, &self.key).map_err(|error| Status::internal(error.to_string()))?;
+            let subject =
+                CertificateSubject { expires_ms: time_ms + lifetime_ms, ..self.subject.clone() };
+            certificate = key
+                .issue(&subject, &self.key)
+                .map_err(|error| Status::internal(error.to_string()))?;
             self.subject = subject;
             self.issuer = key.issuer_name();
         }
@@ -85,8 +92,9 @@ impl Renewer {
 
 /// Returns the number of the oldest trusted CA, given the newest one in this scheduler's file.
 ///
-/// After a crash, the file may be ahead of the state, and the scheduler needs the others, which may not have the new
-/// key yet. A scheduler that is empty or was restored is also behind its file, but then the old key may be stolen.
+/// After a crash, the file may be ahead of the state, and the scheduler needs the others, which may
+/// not have the new key yet. A scheduler that is empty or was restored is also behind its file, but
+/// then the old key may be stolen.
 fn oldest_trusted(state: &State, newest: u32) -> u32 {
     let trust = state.trust();
     let identity = state.identity();
@@ -98,14 +106,23 @@ fn oldest_trusted(state: &State, newest: u32) -> u32 {
 /// Issues this scheduler's certificate. It and its key never leave memory.
 pub fn own_credentials(config: &Config, vault: &Vault) -> anyhow::Result<Credentials> {
     let subject = CertificateSubject::new(Peer::Scheduler(config.id), config.certificate_lifetime);
-    Ok(vault.key().credentials(&CertificateSubject { addresses: vec![config.advertise.ip()], ..subject })?)
+    Ok(vault
+        .key()
+        .credentials(&CertificateSubject { addresses: vec![config.advertise.ip()], ..subject })?)
 }
 
-/// Updates this scheduler's credentials, and returns the loop that keeps them and its cluster key current.
-pub fn renew_own(cluster: Cluster, credentials: Credentials) -> anyhow::Result<impl Future<Output = ()>> {
+/// Updates this scheduler's credentials, and returns the loop that keeps them and its cluster key
+/// current.
+pub fn renew_own(
+    cluster: Cluster,
+    credentials: Credentials,
+) -> anyhow::Result<impl Future<Output = ()>> {
     let handle = cluster.handle().clone();
-    credentials.accept_enrolled(move |node, key| handle.view(|state| state.trust().is_enrolled(node, key)));
-    let mut renewer = Renewer::new(&credentials.certificate().context("the scheduler has no certificate")?);
+    credentials.accept_enrolled(move |node, key| {
+        handle.view(|state| state.trust().is_enrolled(node, key))
+    });
+    let mut renewer =
+        Renewer::new(&credentials.certificate().context("the scheduler has no certificate")?);
     renewer.subject.addresses.push(cluster.address().ip());
     let mut renew = move |cluster: &Cluster| {
         credentials.set_time(cluster.now_ms());
@@ -116,8 +133,11 @@ pub fn renew_own(cluster: Cluster, credentials: Credentials) -> anyhow::Result<i
         let mut last_error = None;
         loop {
             sleep(RENEW_INTERVAL).await;
-            let error =
-                install_key(&cluster).await.and(renew(&cluster)).err().map(|error| format!("{error:#}"));
+            let error = install_key(&cluster)
+                .await
+                .and(renew(&cluster))
+                .err()
+                .map(|error| format!("{error:#}"));
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
                 tracing::error!("failed to update this scheduler's keys: {error}");
             }
@@ -141,7 +161,8 @@ async fn install_key(cluster: &Cluster) -> anyhow::Result<()> {
     }
 }
 
-/// Finishes rotations and encrypts secrets with the key in use, whenever this scheduler is the leader.
+/// Finishes rotations and encrypts secrets with the key in use, whenever this scheduler is the
+/// leader.
 pub async fn finish_rotations(cluster: Cluster) {
     let mut raft_status = cluster.handle().subscribe_status();
     while raft_status.wait_for(|raft_status| raft_status.is_leader).await.is_ok() {
@@ -160,7 +181,9 @@ async fn advance_rotation(cluster: &Cluster) -> anyhow::Result<()> {
         let statuses = cluster.statuses().await;
         let all_have_it = statuses.iter().all(|one| one.key_number == number);
         if all_have_it && rotation_blocker(&state, &statuses, cluster.now_ms()).is_none() {
-            cluster.propose_as_leader(Op::ChangeTrust(TrustChange::FinishRotation { number })).await?;
+            cluster
+                .propose_as_leader(Op::ChangeTrust(TrustChange::FinishRotation { number }))
+                .await?;
         }
         return Ok(());
     }
@@ -172,19 +195,23 @@ async fn advance_rotation(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns what a rotation is waiting for, if one is in progress. Its end closes the connections that were opened with
-/// certificates from the old CA.
+/// Returns what a rotation is waiting for, if one is in progress. Its end closes the connections
+/// that were opened with certificates from the old CA.
 pub fn rotation_blocker(state: &State, schedulers: &[VoterStatus], now_ms: u64) -> Option<String> {
     let renewed_ms = state.trust().rotation.as_ref()?.since_ms + RENEWAL_MS;
-    if let Some(behind) = schedulers.iter().find(|one| one.key_number <= state.trust().key_number()) {
+    if let Some(behind) = schedulers.iter().find(|one| one.key_number <= state.trust().key_number())
+    {
         return Some(format!("waiting for scheduler {} to get the new key", behind.id));
     }
     if now_ms < renewed_ms + RENEWAL_MS {
         return Some("waiting for the nodes to renew their certificates".into());
     }
     // No migration ends during a hold.
-    let mut running =
-        state.migrations().values().filter(|one| !one.is_finished() && state.identity().hold().is_none());
-    let earlier = running.find(|one| one.history.first().is_some_and(|first| first.at_ms < renewed_ms))?;
+    let mut running = state
+        .migrations()
+        .values()
+        .filter(|one| !one.is_finished() && state.identity().hold().is_none());
+    let earlier =
+        running.find(|one| one.history.first().is_some_and(|first| first.at_ms < renewed_ms))?;
     Some(format!("waiting for migration {} to end", earlier.id))
 }

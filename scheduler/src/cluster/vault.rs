@@ -1,15 +1,21 @@
-//! Has the cluster key. Encrypts secret values before they are written to the Raft log, and decrypts them for
-//! authorized callers.
+//! Has the cluster key. Encrypts secret values before they are written to the Raft log, and
+//! decrypts them for authorized callers.
 //!
-//! The cipher is AES-256-GCM. A value's path (`secret/shop/password`) is the associated data, so a ciphertext
-//! can't be moved to another path. The nonce is an HMAC of path and value, like the synthetic IV of RFC 5297.
-//! Encryption is therefore deterministic, which lets the state machine detect a changed value without the
-//! key.
+//! The cipher is AES-256-GCM. A value's path (`secret/shop/password`) is the associated data, so a
+//! ciphertext can't be moved to another path. The nonce is an HMAC of path and value, like the
+//! synthetic IV of RFC 5297. Encryption is therefore deterministic, which lets the state machine
+//! detect a changed value without the key.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use dray_model::secret::{SealedValue, SealedValues, Secret, SecretEntries, SecretId, fits_variable};
+use dray_model::secret::{
+    SealedValue, SealedValues, Secret, SecretEntries, SecretId, fits_variable,
+};
 use dray_pki::authority::ClusterKey;
 use dray_proto::status::Reason;
 use dray_scheduler_core::State;
@@ -17,9 +23,6 @@ use dray_scheduler_core::trust::TrustChange;
 use parking_lot::Mutex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac::{self, HMAC_SHA256};
-use std::collections::BTreeMap;
-use std::path::Path;
-use std::sync::Arc;
 use tonic::Status;
 
 /// The path under which a new cluster key is encrypted. No secret has it.
@@ -40,11 +43,12 @@ struct Keys {
     derived: BTreeMap<u32, (LessSafeKey, hmac::Key)>,
 }
 
-/// This scheduler's `cluster.key` lacks the key for the value at this path, such as `secret/shop/password`.
+/// This scheduler's `cluster.key` lacks the key for the value at this path, such as
+/// `secret/shop/password`.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this scheduler's cluster.key lacks the key for {0}; replace the file with the newest one of this cluster, and \
-     restart the scheduler"
+    "this scheduler's cluster.key lacks the key for {0}; replace the file with the newest one of \
+     this cluster, and restart the scheduler"
 )]
 pub struct VaultError(String);
 
@@ -65,8 +69,9 @@ impl Vault {
         self.keys().cluster.clone()
     }
 
-    /// Encrypts the values of a secret with the key in use. A value that `state` already has keeps its fingerprint,
-    /// which may be from an earlier key, so that applying it again restarts nothing.
+    /// Encrypts the values of a secret with the key in use. A value that `state` already has keeps
+    /// its fingerprint, which may be from an earlier key, so that applying it again restarts
+    /// nothing.
     pub fn seal(
         &self,
         state: &State,
@@ -78,10 +83,11 @@ impl Vault {
         let seal = |(key, value): (&String, &Vec<u8>)| {
             let path = format!("{id}/{key}");
             let old = secret.and_then(|secret| secret.values.get(key));
-            let sealed = match old.filter(|old| keys.open(&path, old).is_ok_and(|old| old == *value)) {
-                Some(same) => SealedValue { changed_ms: 0, ..same.clone() },
-                None => keys.seal(state.trust().key_number(), &path, value)?,
-            };
+            let sealed =
+                match old.filter(|old| keys.open(&path, old).is_ok_and(|old| old == *value)) {
+                    Some(same) => SealedValue { changed_ms: 0, ..same.clone() },
+                    None => keys.seal(state.trust().key_number(), &path, value)?,
+                };
             Ok((key.clone(), sealed))
         };
         entries.iter().map(seal).collect()
@@ -95,7 +101,8 @@ impl Vault {
             .collect()
     }
 
-    /// Returns the change that encrypts with key `key_number` one version of a secret that earlier keys have encrypted.
+    /// Returns the change that encrypts with key `key_number` one version of a secret that earlier
+    /// keys have encrypted.
     pub fn plan_reencrypt(
         &self,
         secret: &Secret,
@@ -103,11 +110,16 @@ impl Vault {
     ) -> Result<Option<TrustChange>, VaultError> {
         let is_old = |value: &SealedValue| value.key_number < key_number;
         let mut versions = secret.previous.iter().chain([&secret.values]);
-        let Some(values) = versions.find(|values| values.values().any(is_old)) else { return Ok(None) };
+        let Some(values) = versions.find(|values| values.values().any(is_old)) else {
+            return Ok(None);
+        };
         let keys = self.keys();
         let reencrypt = |(key, old): (&String, &SealedValue)| {
             let path = format!("{}/{key}", secret.id);
-            Ok((old.ciphertext.clone(), keys.seal(key_number, &path, &keys.open(&path, old)?)?.ciphertext))
+            Ok((
+                old.ciphertext.clone(),
+                keys.seal(key_number, &path, &keys.open(&path, old)?)?.ciphertext,
+            ))
         };
         let ciphertexts = values.iter().map(reencrypt).collect::<Result<_, _>>()?;
         Ok(Some(TrustChange::Reencrypt { secret: secret.id.clone(), key_number, ciphertexts }))
@@ -119,7 +131,8 @@ impl Vault {
         Ok(keys.seal(keys.cluster.number(), KEY_PATH, keys.cluster.rotated()?.text().as_bytes())?)
     }
 
-    /// Switches to a key from [`Vault::seal_next_key`] once it is on disk, unless this vault has it. Blocks.
+    /// Switches to a key from [`Vault::seal_next_key`] once it is on disk, unless this vault has
+    /// it. Blocks.
     pub fn install(&self, next: &SealedValue) -> anyhow::Result<()> {
         let keys = self.keys();
         if next.key_number >= keys.cluster.number() {
@@ -143,18 +156,26 @@ impl Keys {
         {
             let cipher = UnboundKey::new(&AES_256_GCM, cipher.as_ref());
             let cipher = cipher.map_err(|_| anyhow!("failed to initialize AES-256-GCM"))?;
-            derived.insert(number, (LessSafeKey::new(cipher), hmac::Key::new(HMAC_SHA256, nonces.as_ref())));
+            derived.insert(
+                number,
+                (LessSafeKey::new(cipher), hmac::Key::new(HMAC_SHA256, nonces.as_ref())),
+            );
         }
         Ok(Arc::new(Keys { cluster: key.into(), derived }))
     }
 
     fn seal(&self, key_number: u32, path: &str, value: &[u8]) -> Result<SealedValue, VaultError> {
-        let (cipher, nonces) = self.derived.get(&key_number).ok_or_else(|| VaultError(path.into()))?;
+        let (cipher, nonces) =
+            self.derived.get(&key_number).ok_or_else(|| VaultError(path.into()))?;
         let hash = hmac::sign(nonces, &[path.as_bytes(), b"\0", value].concat());
         let nonce = prefix(&hash);
         let mut bytes = value.to_vec();
         cipher
-            .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(path), &mut bytes)
+            .seal_in_place_append_tag(
+                Nonce::assume_unique_for_key(nonce),
+                Aad::from(path),
+                &mut bytes,
+            )
             .map_err(|_| VaultError(path.into()))?;
         Ok(SealedValue {
             ciphertext: BASE64.encode([&nonce[..], &bytes].concat()),

@@ -1,10 +1,11 @@
 //! Runs the backups of all backup schedules while this scheduler is the Raft leader.
 //!
-//! [`dray_scheduler_core::backups`] decides what is due. The repository has the last word: if it has a recent backup,
-//! such as one that the previous leader couldn't record, no other is taken.
+//! [`dray_scheduler_core::backups`] decides what is due. The repository has the last word: if it
+//! has a recent backup, such as one that the previous leader couldn't record, no other is taken.
 
-use crate::api::Api;
-use crate::cluster::Cluster;
+use std::path::PathBuf;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use dray_backup::{BackupError, BackupGroup, Repository, RetentionPolicy, Upload, Volumes};
 use dray_linux::clock::unix_ms;
@@ -13,12 +14,13 @@ use dray_model::object::backup::BackupResult;
 use dray_scheduler_core::State;
 use dray_scheduler_core::backups::{self, Backup};
 use futures::StreamExt as _;
-use std::path::PathBuf;
-use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
+
+use crate::api::Api;
+use crate::cluster::Cluster;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node or a repository may make no progress.
@@ -41,9 +43,13 @@ pub struct Backups {
 impl Backups {
     /// Runs until the Raft replica stops.
     pub async fn run(self) {
-        // restic tests whether a lock is stale by sending SIGHUP to the process ID in it, which may be ours.
+        // restic tests whether a lock is stale by sending SIGHUP to the process ID in it, which may
+        // be ours.
         if let Err(error) = signal(SignalKind::hangup()) {
-            return tracing::error!(%error, "scheduled backups are off: failed to install the SIGHUP handler");
+            return tracing::error!(
+                %error,
+                "scheduled backups are off: failed to install the SIGHUP handler"
+            );
         }
         // Canceling `lead` kills every restic.
         self.cluster.while_leading(|| self.lead()).await;
@@ -55,7 +61,8 @@ impl Backups {
             // In this order, the state has the result of each finished backup.
             running.retain(|(_, job)| !job.is_finished());
             let active = backups::active(&self.state());
-            running.retain(|(backup, _)| active.iter().any(|current| current.inputs == backup.inputs));
+            running
+                .retain(|(backup, _)| active.iter().any(|current| current.inputs == backup.inputs));
             let busy: Vec<&Backup> = running.iter().map(|(backup, _)| backup).collect();
             let due: Vec<Backup> =
                 backups::to_start(&active, &busy, unix_ms()).into_iter().cloned().collect();
@@ -98,7 +105,8 @@ impl Backups {
         {
             Err(error @ BackupError::NoRepository { .. }) if spec.create_repository => {
                 bail!(
-                    "{error}; it has had backups, so it isn't created again unless you delete and apply this schedule"
+                    "{error}; it has had backups, so it isn't created again unless you delete and \
+                     apply this schedule"
                 )
             }
             opened => opened?,
@@ -110,20 +118,27 @@ impl Backups {
         if let Some(taken_ms) = recent {
             result.success_ms = taken_ms;
         } else {
-            let limit = IDLE_TIMEOUT + Duration::from_secs(backup.size_bytes / BYTES_PER_SECOND_MIN);
+            let limit =
+                IDLE_TIMEOUT + Duration::from_secs(backup.size_bytes / BYTES_PER_SECOND_MIN);
             let saved = timeout(limit, self.save(&repository, &group, backup.size_bytes)).await;
             result.size_bytes = saved.context("the node or the repository is too slow")??;
             result.success_ms = now_ms;
         }
         result.repository.clone_from(&spec.repository);
         let keep = RetentionPolicy { last: backup.keep_last(), within: spec.keep_within };
-        let forgotten =
-            async { anyhow::Ok(timeout(PRUNE_TIMEOUT, repository.forget_expired(&group, keep)).await??) };
+        let forgotten = async {
+            anyhow::Ok(timeout(PRUNE_TIMEOUT, repository.forget_expired(&group, keep)).await??)
+        };
         forgotten.await.context("the backup is stored, but expired ones could not be deleted")
     }
 
     /// Stores a backup, and returns its size.
-    async fn save(&self, repository: &Repository, group: &BackupGroup, volume_bytes: u64) -> Result<u64> {
+    async fn save(
+        &self,
+        repository: &Repository,
+        group: &BackupGroup,
+        volume_bytes: u64,
+    ) -> Result<u64> {
         let mut upload = repository.upload(group)?;
         let size_bytes = match self.export(&group.name, volume_bytes, &mut upload).await {
             Ok(size_bytes) => size_bytes,
@@ -142,15 +157,21 @@ impl Backups {
     }
 
     async fn export(&self, task: &str, volume_bytes: u64, upload: &mut Upload<'_>) -> Result<u64> {
-        let failed = |status: tonic::Status| anyhow!("failed to export the volumes: {}", status.message());
+        let failed =
+            |status: tonic::Status| anyhow!("failed to export the volumes: {}", status.message());
         let mut chunks = unless_idle(self.api.export(task, false)).await?.map_err(failed)?;
         let mut size_bytes = 0;
         while let Some(chunk) = unless_idle(chunks.next()).await? {
             let data = chunk.map_err(failed)?.data;
-            unless_idle(upload.input.write_all(&data)).await?.context("failed to write to restic")?;
+            unless_idle(upload.input.write_all(&data))
+                .await?
+                .context("failed to write to restic")?;
             size_bytes += data.len() as u64;
             // The factor allows for the stream's framing.
-            ensure!(size_bytes / 2 <= volume_bytes, "the node sent more data than the volumes hold");
+            ensure!(
+                size_bytes / 2 <= volume_bytes,
+                "the node sent more data than the volumes hold"
+            );
         }
         ensure!(size_bytes > 0, "failed to export the volumes: the node sent no data");
         Ok(size_bytes)

@@ -5,15 +5,16 @@
 //!                     each host's status <--what it has loaded and presents, and its log--'
 //! ```
 //!
-//! Caddy validates every changed section, and one that it refuses keeps its last valid version. So the stored
-//! Caddyfile always loads, and no tenant can keep the others' changes from it.
+//! Caddy validates every changed section, and one that it refuses keeps its last valid version. So
+//! the stored Caddyfile always loads, and no tenant can keep the others' changes from it.
 
 mod caddy;
 mod certificates;
 mod routes;
 
-use crate::cluster::Cluster;
-use crate::nodes::agents::AgentChannels;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use caddy::{Caddy, VALIDATED_PEM};
 use dray_model::event::EventLevel;
@@ -27,16 +28,18 @@ use dray_scheduler_core::ingress::caddyfile::{self, Caddyfile};
 use dray_scheduler_core::ingress::{Site, TLS_KEYS};
 use dray_scheduler_core::{Op, State};
 use routes::{Pem, Routes};
-use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::time::{Instant, sleep};
+
+use crate::cluster::Cluster;
+use crate::nodes::agents::AgentChannels;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(300);
 /// The longest time between two looks at the certificates.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Every namespace sees this, and Caddy's own message may quote a key.
-const INVALID_OPTIONS: &str = "the ingress's options are invalid; see `clusterctl get events -n dray-system`";
+const INVALID_OPTIONS: &str =
+    "the ingress's options are invalid; see `clusterctl get events -n dray-system`";
 
 /// What configuring the ingress needs.
 #[derive(Debug, Clone)]
@@ -68,7 +71,9 @@ impl IngressController {
         loop {
             sleep(CHECK_INTERVAL).await;
             let state = self.cluster.handle().view(State::clone);
-            if std::mem::replace(&mut applied, state.applied()) == state.applied() && Instant::now() < due {
+            if std::mem::replace(&mut applied, state.applied()) == state.applied()
+                && Instant::now() < due
+            {
                 continue;
             }
             let Some(now) = inputs_of(&state) else { continue };
@@ -96,17 +101,21 @@ impl IngressController {
         }
     }
 
-    /// Stores the current version of each section that is valid. Also returns whether Caddy has seen all of them.
+    /// Stores the current version of each section that is valid. Also returns whether Caddy has
+    /// seen all of them.
     async fn configure(&self, state: &State, verdicts: &mut Verdicts) -> Result<(Errors, bool)> {
         let old = self.stored(state)?;
         let mut caddy = Caddy::find(state, &self.agents);
-        let (mut new, mut errors, mut known) = (Routes::default(), Errors::new(), std::mem::take(verdicts));
+        let (mut new, mut errors, mut known) =
+            (Routes::default(), Errors::new(), std::mem::take(verdicts));
         let own = self.open(state, &config_id())?.remove(ingress::OPTIONS_KEY).unwrap_or_default();
         let options = caddyfile::options(&String::from_utf8_lossy(&own));
         new.file.0.insert(caddyfile::OPTIONS.into(), caddyfile::options(""));
         let sites = Site::all(state).map(|site| (site.section(), self.render(state, &site)));
-        let sections: Vec<_> =
-            [(caddyfile::OPTIONS.to_owned(), Ok((options, None)))].into_iter().chain(sites).collect();
+        let sections: Vec<_> = [(caddyfile::OPTIONS.to_owned(), Ok((options, None)))]
+            .into_iter()
+            .chain(sites)
+            .collect();
         for (name, _) in sections.iter() {
             new.keep(state, &old, name);
         }
@@ -153,8 +162,8 @@ impl IngressController {
             TLS_KEYS.map(|key| values.get(key).with_context(|| format!("{id} has no key {key}")));
         let content = certificates::bundle(chain?, key?)
             .with_context(|| format!("{id} has no PEM certificate and key"))?;
-        let names =
-            certificates::names(&content).with_context(|| format!("{id} has an invalid certificate"))?;
+        let names = certificates::names(&content)
+            .with_context(|| format!("{id} has an invalid certificate"))?;
         ensure!(
             names.iter().any(|name| covers(name, site.host)),
             "the certificate in {id} is for {}",
@@ -163,10 +172,12 @@ impl IngressController {
         // The certificate would keep other namespaces from obtaining their own.
         if let Some(NamespaceSpec { policy, .. }) = state.namespace_spec(site.namespace)
             && policy.allows_host(site.host)
-            && let Some(foreign) = names.iter().find(|name| name.contains('.') && !policy.allows_host(name))
+            && let Some(foreign) =
+                names.iter().find(|name| name.contains('.') && !policy.allows_host(name))
         {
             bail!(
-                "the certificate in {id} is also for {foreign}, which is outside the namespace's `policy.domains`"
+                "the certificate in {id} is also for {foreign}, which is outside the namespace's \
+                 `policy.domains`"
             );
         }
         // The name sorts before the Caddyfile's, so that the agent writes the file first.
@@ -185,28 +196,34 @@ impl IngressController {
         let stored = self.stored(state)?;
         let sites = Site::all(state).collect::<Vec<_>>();
         let hosts = sites.iter().filter(|site| site.tls() != TlsMode::None).map(|site| site.host);
-        let Some(mut served) = caddy.inspect(&stored.file.status_path(), hosts).await? else { return Ok(()) };
+        let Some(mut served) = caddy.inspect(&stored.file.status_path(), hosts).await? else {
+            return Ok(());
+        };
         let orders = certificates::orders(&caddy.log().await?);
-        let mut entries: BTreeMap<_, _> = record.status.keys().map(|host| (host.clone(), None)).collect();
+        let mut entries: BTreeMap<_, _> =
+            record.status.keys().map(|host| (host.clone(), None)).collect();
         let mut warning = None;
         for site in &sites {
             let old = site.status().cloned().unwrap_or_default();
             let certificate = served.remove(site.host);
             let error = errors.get(&site.section()).cloned();
-            let error = error.or_else(|| errors.get(caddyfile::OPTIONS).map(|_| INVALID_OPTIONS.into()));
+            let error =
+                error.or_else(|| errors.get(caddyfile::OPTIONS).map(|_| INVALID_OPTIONS.into()));
             let is_current = error.is_some()
                 || self
                     .render(state, site)
                     .is_ok_and(|(text, _)| stored.file.0.get(&site.section()) == Some(&text));
             // The log has only the latest lines.
-            let remembered = old.certificate_error.clone().filter(|_| certificate == old.certificate);
+            let remembered =
+                old.certificate_error.clone().filter(|_| certificate == old.certificate);
             let is_ordered = site.tls_secret().is_none() && site.tls() != TlsMode::None;
             let certificate_error =
                 orders.get(site.host).cloned().unwrap_or(remembered).filter(|_| is_ordered);
             let new = HostStatus { inputs: site.inputs(), error, certificate, certificate_error };
             entries.remove(site.host);
             if is_current && new != old {
-                let problem = |status: &HostStatus| status.error.clone().or(status.certificate_error.clone());
+                let problem =
+                    |status: &HostStatus| status.error.clone().or(status.certificate_error.clone());
                 warning = problem(&new)
                     .filter(|_| problem(&old).is_none())
                     .map(|why| match errors.get(caddyfile::OPTIONS) {
@@ -221,8 +238,12 @@ impl IngressController {
             return Ok(());
         }
         let event = warning.map(|message| (EventLevel::Warning, "IngressFailed".into(), message));
-        let update =
-            StatusUpdate { key: record.definition.key(), created_ms: record.created_ms, entries, event };
+        let update = StatusUpdate {
+            key: record.definition.key(),
+            created_ms: record.created_ms,
+            entries,
+            event,
+        };
         Ok(self.cluster.propose_as_leader(Op::RecordStatus(update.into())).await.map(drop)?)
     }
 
@@ -233,8 +254,9 @@ impl IngressController {
 
     fn stored(&self, state: &State) -> Result<Routes> {
         let mut pems = self.open(state, &routes_id())?;
-        let file =
-            Caddyfile::parse(&String::from_utf8_lossy(&pems.remove(CADDYFILE_KEY).unwrap_or_default()));
+        let file = Caddyfile::parse(&String::from_utf8_lossy(
+            &pems.remove(CADDYFILE_KEY).unwrap_or_default(),
+        ));
         Ok(Routes { file, pems })
     }
 
@@ -242,7 +264,8 @@ impl IngressController {
         entries.insert(CADDYFILE_KEY.into(), file.render().into());
         let values = self.cluster.vault().seal(state, &routes_id(), &entries)?;
         let (deferred, project) = Default::default();
-        let write = SecretWrite { id: routes_id(), values, mode: PutMode::Replace, deferred, project };
+        let write =
+            SecretWrite { id: routes_id(), values, mode: PutMode::Replace, deferred, project };
         Ok(self.cluster.propose_as_leader(Op::PutSecret(write)).await.map(drop)?)
     }
 }
@@ -251,7 +274,9 @@ impl IngressController {
 async fn validate(caddy: &Caddy, text: &str, pem: Option<&Pem>) -> Result<Option<String>> {
     match pem {
         Some((name, content)) => {
-            caddy.validate(&text.replace(&format!("{ROUTES_DIR}/{name}"), VALIDATED_PEM), content).await
+            caddy
+                .validate(&text.replace(&format!("{ROUTES_DIR}/{name}"), VALIDATED_PEM), content)
+                .await
         }
         None => caddy.validate(text, &[]).await,
     }
@@ -260,11 +285,17 @@ async fn validate(caddy: &Caddy, text: &str, pem: Option<&Pem>) -> Result<Option
 /// A digest of what the configuration and the status depend on. `None` if there is nothing to do.
 fn inputs_of(state: &State) -> Option<u64> {
     dray_scheduler_core::ingress::workload(state).filter(|_| !state.identity().is_on_hold())?;
-    let task = dray_scheduler_core::ingress::task(state).map(|task| (task.epoch, task.observed.restarts));
+    let task =
+        dray_scheduler_core::ingress::task(state).map(|task| (task.epoch, task.observed.restarts));
     let values = [config_id(), routes_id()]
         .map(|id| state.secret(&id).into_iter().flat_map(|secret| secret.values.values()));
-    let fingerprints: Vec<u64> = values.into_iter().flatten().map(|value| value.fingerprint).collect();
-    Some(digest_of(&(task, fingerprints, Site::all(state).map(|site| site.inputs()).collect::<Vec<_>>())))
+    let fingerprints: Vec<u64> =
+        values.into_iter().flatten().map(|value| value.fingerprint).collect();
+    Some(digest_of(&(
+        task,
+        fingerprints,
+        Site::all(state).map(|site| site.inputs()).collect::<Vec<_>>(),
+    )))
 }
 
 fn routes_id() -> SecretId {

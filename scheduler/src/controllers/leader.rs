@@ -1,9 +1,26 @@
-//! The Raft leader's reconciliation loop: declares nodes lost after missed heartbeats, plans the commands
-//! that reconcile the cluster, and proposes them to Raft. Only one instance of the loop runs at a time.
+//! The Raft leader's reconciliation loop: declares nodes lost after missed heartbeats, plans the
+//! commands that reconcile the cluster, and proposes them to Raft. Only one instance of the loop
+//! runs at a time.
 //!
 //! ```text
 //! waiting --elected, confirmed by a quorum, admission open--> leading --deposed, or on hold--> waiting
 //! ```
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dray_model::ids::{NodeName, TaskId};
+use dray_proto::v1::LogsRequest;
+use dray_scheduler_core::assignment::CheckpointAssignments;
+use dray_scheduler_core::balance::Balancer;
+use dray_scheduler_core::load::Metrics;
+use dray_scheduler_core::plan::{PlanStep, PlannerConfig, admissions_after};
+use dray_scheduler_core::{Op, Reply, State, plan};
+use futures::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout, timeout_at};
+use tonic::Status;
 
 use crate::api::ImagePuller;
 use crate::cluster::Cluster;
@@ -13,43 +30,31 @@ use crate::nodes::session_registry::SessionRegistry;
 use crate::nodes::transfers::ProgressTracker;
 use crate::raft::error::ProposeError;
 use crate::raft::host::RaftStatus;
-use dray_model::ids::{NodeName, TaskId};
-use dray_proto::v1::LogsRequest;
-use dray_scheduler_core::assignment::CheckpointAssignments;
-use dray_scheduler_core::balance::Balancer;
-use dray_scheduler_core::load::Metrics;
-use dray_scheduler_core::plan::{PlanStep, PlannerConfig, admissions_after};
-use dray_scheduler_core::{Op, Reply, State, plan};
-use futures::future::join_all;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout, timeout_at};
-use tonic::Status;
 
-/// Interval between the leader's checks of deadlines and node liveness while the cluster state doesn't
-/// change.
+/// Interval between the leader's checks of deadlines and node liveness while the cluster state
+/// doesn't change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Period after a Raft election in which node liveness is checked more often. Pending tasks can't be placed
-/// until the first nodes have reconnected to the new leader, so this should be noticed early.
+/// Period after a Raft election in which node liveness is checked more often. Pending tasks can't
+/// be placed until the first nodes have reconnected to the new leader, so this should be noticed
+/// early.
 const POST_ELECTION_PERIOD: Duration = Duration::from_secs(1);
 const POST_ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Minimum interval between load balancing rounds. Large clusters use a longer one, so that balancing takes
-/// only a small share of the leader's time.
+/// Minimum interval between load balancing rounds. Large clusters use a longer one, so that
+/// balancing takes only a small share of the leader's time.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(2);
 const BALANCE_IDLE_FACTOR: u32 = 100;
 
-/// Maximum number of commands per reconciliation pass: few enough to apply within a heartbeat, and enough to
-/// amortize the planner's scan of all tasks.
+/// Maximum number of commands per reconciliation pass: few enough to apply within a heartbeat, and
+/// enough to amortize the planner's scan of all tasks.
 const PLAN_STEPS_MAX: usize = 2_000;
 
-/// Maximum number of planned commands batched into one Raft log entry. Applying that many takes about as long
-/// as persisting them.
+/// Maximum number of planned commands batched into one Raft log entry. Applying that many takes
+/// about as long as persisting them.
 const STEPS_PER_ENTRY: usize = 250;
 
-/// Timeout for fetching the log tails of a plan's failed tasks. The leader loop is blocked meanwhile.
+/// Timeout for fetching the log tails of a plan's failed tasks. The leader loop is blocked
+/// meanwhile.
 const LOG_TAIL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of lines and characters kept from the log of a failed task.
 const LOG_TAIL_LINES: u64 = 10;
@@ -66,8 +71,8 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Runs the reconciliation loop whenever this scheduler is the Raft leader. Returns when its Raft replica
-    /// stops.
+    /// Runs the reconciliation loop whenever this scheduler is the Raft leader. Returns when its
+    /// Raft replica stops.
     pub async fn run(self) {
         let Leader { cluster, sessions, transfers, .. } = &self;
         let mut raft_status = cluster.handle().subscribe_status();
@@ -105,7 +110,8 @@ impl Leader {
                 CHECK_INTERVAL
             };
             if next_check <= started {
-                let liveness = self.cluster.handle().view(|state| self.sessions.check_liveness(state));
+                let liveness =
+                    self.cluster.handle().view(|state| self.sessions.check_liveness(state));
                 planning.silent = liveness.silent;
                 planning.transfers = self.transfers.subscribe().borrow().clone();
                 steps.extend(liveness.verdicts.into_iter().map(liveness_step));
@@ -113,13 +119,15 @@ impl Leader {
             }
             let state = self.cluster.handle().view(State::clone);
             steps.extend(
-                self.plan(&state, &planning).into_iter().filter_map(|step| prepulls.admit(&state, step)),
+                self.plan(&state, &planning)
+                    .into_iter()
+                    .filter_map(|step| prepulls.admit(&state, step)),
             );
             steps.extend(admissions_after(&steps, &state, &planning));
             drop(state);
             self.cluster.handle().instruments().planning.observe(started.elapsed().as_secs_f64());
-            // Balancing needs an up-to-date state, so a round runs only when no other steps are pending, or
-            // when it is overdue.
+            // Balancing needs an up-to-date state, so a round runs only when no other steps are
+            // pending, or when it is overdue.
             if next_round + BALANCE_INTERVAL * u32::from(!steps.is_empty()) <= started {
                 let round_started = Instant::now();
                 steps.extend(self.balance(&mut balancer, &mut planning));
@@ -148,11 +156,13 @@ impl Leader {
     }
 
     fn plan(&self, state: &State, planning: &PlannerConfig) -> Vec<PlanStep> {
-        self.transfers.retain(|id| state.migration(id).is_some_and(dray_model::Migration::has_progress));
+        self.transfers
+            .retain(|id| state.migration(id).is_some_and(dray_model::Migration::has_progress));
         plan(state, self.cluster.handle().now_ms(state), planning).steps
     }
 
-    /// Runs the load balancer once. Placement and drains use the node loads computed here until its next run.
+    /// Runs the load balancer once. Placement and drains use the node loads computed here until its
+    /// next run.
     fn balance(&self, balancer: &mut Balancer, planning: &mut PlannerConfig) -> Vec<PlanStep> {
         let started = Instant::now();
         // Frees the last round's loads first, which are as large as the new ones.
@@ -172,8 +182,8 @@ impl Leader {
         ops.into_iter().map(|op| PlanStep { op, reason: "load balancing".into() }).collect()
     }
 
-    /// Attaches the failed task's last log lines to each planned command that fails a rolling update or job
-    /// run, because the task and its log are about to be replaced.
+    /// Attaches the failed task's last log lines to each planned command that fails a rolling
+    /// update or job run, because the task and its log are about to be replaced.
     async fn attach_log_tails(&self, steps: &mut [PlanStep]) {
         let deadline = Instant::now() + LOG_TAIL_TIMEOUT;
         for step in steps {
@@ -192,30 +202,43 @@ impl Leader {
             match timeout_at(deadline.into(), reading).await {
                 Ok(Ok(tail)) => failure.last_logs = tail,
                 Ok(Err(error)) => {
-                    tracing::info!(task = %failure.task, %error, "failed to read the last log lines of a failed task")
+                    tracing::info!(
+                        task = %failure.task,
+                        %error,
+                        "failed to read the last log lines of a failed task"
+                    )
                 }
                 Err(_) => {
-                    tracing::info!(task = %failure.task, "timed out reading the last log lines of a failed task")
+                    tracing::info!(
+                        task = %failure.task,
+                        "timed out reading the last log lines of a failed task"
+                    )
                 }
             }
         }
     }
 
-    /// Proposes all planned commands to Raft in order and waits for the results. Returns whether any took
-    /// effect. If none did, replanning at once is pointless, because the same commands would be rejected
-    /// again.
+    /// Proposes all planned commands to Raft in order and waits for the results. Returns whether
+    /// any took effect. If none did, replanning at once is pointless, because the same commands
+    /// would be rejected again.
     async fn propose(&self, steps: Vec<PlanStep>) -> bool {
         steps.iter().for_each(|step| tracing::debug!(op = ?step.op, reason = step.reason, "plan"));
         let proposals = batch_steps(steps).into_iter().map(|op| async move {
             match self.cluster.propose_as_leader(op).await {
-            Ok(Reply::Batch { done }) => done > 0,
-            Ok(_) => true,
-            Err(ProposeError::Refused(refusal)) => {
-                    tracing::debug!(%refusal, "reconciliation command rejected because the cluster state has changed");
+                Ok(Reply::Batch { done }) => done > 0,
+                Ok(_) => true,
+                Err(ProposeError::Refused(refusal)) => {
+                    tracing::debug!(
+                        %refusal,
+                        "reconciliation command rejected because the cluster state has changed"
+                    );
                     false
                 }
                 Err(error @ ProposeError::Malformed(_)) => {
-                    tracing::error!(%error, "failed to propose a malformed reconciliation command to Raft");
+                    tracing::error!(
+                        %error,
+                        "failed to propose a malformed reconciliation command to Raft"
+                    );
                     false
                 }
                 Err(error) => {
@@ -228,16 +251,18 @@ impl Leader {
     }
 }
 
-/// Returns the name of the container that caused a task's failure. An empty name means the main container.
+/// Returns the name of the container that caused a task's failure. An empty name means the main
+/// container.
 fn failed_container(task: &dray_model::Task) -> String {
     let all = &task.observed.containers;
-    let ended = all.iter().find(|one| one.last_exit.is_some() && one.last_exit == task.observed.last_exit);
+    let ended =
+        all.iter().find(|one| one.last_exit.is_some() && one.last_exit == task.observed.last_exit);
     let failed = ended.or_else(|| all.iter().find(|one| one.running && !one.ready));
     failed.map(|one| one.name.clone()).unwrap_or_default()
 }
 
-/// Fetches the last lines of a container's log. Falls back to the previous run's log if the current one is
-/// empty.
+/// Fetches the last lines of a container's log. Falls back to the previous run's log if the current
+/// one is empty.
 async fn fetch_log_tail(
     agents: &AgentChannels,
     node: &NodeName,
@@ -260,8 +285,13 @@ async fn fetch_log_tail(
             }
         }
         if !tail.trim().is_empty() {
-            let from =
-                tail.char_indices().rev().map(|(at, _)| at).take(LOG_TAIL_CHARS).last().unwrap_or_default();
+            let from = tail
+                .char_indices()
+                .rev()
+                .map(|(at, _)| at)
+                .take(LOG_TAIL_CHARS)
+                .last()
+                .unwrap_or_default();
             return Ok(tail.split_off(from).trim_end().to_owned());
         }
     }

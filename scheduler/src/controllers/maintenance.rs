@@ -1,18 +1,24 @@
-//! Drives the rolling maintenance while this scheduler is the Raft leader. [`dray_scheduler_core::maintenance`] decides.
+//! Drives the rolling maintenance while this scheduler is the Raft leader.
+//! [`dray_scheduler_core::maintenance`] decides.
 //!
-//! All progress is in the log, and an agent runs each attempt's command once, so the next leader just goes on.
+//! All progress is in the log, and an agent runs each attempt's command once, so the next leader
+//! just goes on.
 
-use crate::api::Api;
-use crate::cluster::{Cluster, try_call};
+use std::time::Duration;
+
 use dray_model::TaskId;
 use dray_model::maintenance::{MachineCommand, Maintenance, MaintenancePhase, MaintenanceStep};
 use dray_proto::internal::{
     HasFloatingIpRequest, RunCommandRequest, run_command_request, run_command_response,
 };
-use dray_scheduler_core::maintenance::{AgentAnswer, AgentQuestion, MaintenanceAction, decide, question};
+use dray_scheduler_core::maintenance::{
+    AgentAnswer, AgentQuestion, MaintenanceAction, decide, question,
+};
 use dray_scheduler_core::{Op, State};
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
+
+use crate::api::Api;
+use crate::cluster::{Cluster, try_call};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,15 +46,21 @@ impl MaintenanceController {
         loop {
             sleep(CHECK_INTERVAL).await;
             // A deposed leader must not reboot a machine for a step that has been canceled since.
-            if !self.cluster.handle().view(is_running) || self.cluster.local_read_index().await.is_err() {
+            if !self.cluster.handle().view(is_running)
+                || self.cluster.local_read_index().await.is_err()
+            {
                 continue;
             }
             let state = self.cluster.handle().view(State::clone);
-            let Some(running) = state.open_maintenance().filter(|_| is_running(&state)) else { continue };
-            let mut seen = self.api.observe_for_maintenance(running.step == MaintenanceStep::Waiting).await;
+            let Some(running) = state.open_maintenance().filter(|_| is_running(&state)) else {
+                continue;
+            };
+            let mut seen =
+                self.api.observe_for_maintenance(running.step == MaintenanceStep::Waiting).await;
             if let Some(question) = question(&state, running, &seen) {
                 seen.answer = self.ask(&state, running, question).await;
-                if let Some(AgentAnswer::Busy(text) | AgentAnswer::Failed(text)) = &mut seen.answer {
+                if let Some(AgentAnswer::Busy(text) | AgentAnswer::Failed(text)) = &mut seen.answer
+                {
                     dray_model::event::shorten(text, MESSAGE_BYTES_MAX);
                 }
             }
@@ -76,17 +88,26 @@ impl MaintenanceController {
             if let Some(task) = self.unacquired(state, running).await {
                 return Some(AgentAnswer::HookPending(task.clone()));
             }
-            let items =
-                timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name)).await.ok()?.ok()?.items;
-            let tasks = items.iter().take(5).map(|item| item.task.as_str()).collect::<Vec<_>>().join(", ");
+            let items = timeout(AGENT_TIMEOUT, self.api.connections(state, &node.name))
+                .await
+                .ok()?
+                .ok()?
+                .items;
+            let tasks =
+                items.iter().take(5).map(|item| item.task.as_str()).collect::<Vec<_>>().join(", ");
             let busy = || {
-                AgentAnswer::Busy(format!("external connections of {tasks} still depend on {}", node.name))
+                AgentAnswer::Busy(format!(
+                    "external connections of {tasks} still depend on {}",
+                    node.name
+                ))
             };
             return Some(if items.is_empty() { AgentAnswer::Done } else { busy() });
         };
         let command = match command {
             MachineCommand::Upgrade => run_command_request::Command::Upgrade(true),
-            MachineCommand::Reboot => run_command_request::Command::RebootFrom(running.boot_id.clone()),
+            MachineCommand::Reboot => {
+                run_command_request::Command::RebootFrom(running.boot_id.clone())
+            }
             MachineCommand::Shell(text) => run_command_request::Command::Shell(text),
         };
         let request = RunCommandRequest {
@@ -104,8 +125,11 @@ impl MaintenanceController {
 
     /// Returns a drained task whose floating IP its new node hasn't acquired yet.
     async fn unacquired<'a>(&self, state: &'a State, running: &Maintenance) -> Option<&'a TaskId> {
-        let tasks =
-            running.drained.iter().filter_map(|id| state.task(id)).filter(|task| task.floating_ip.is_some());
+        let tasks = running
+            .drained
+            .iter()
+            .filter_map(|id| state.task(id))
+            .filter(|task| task.floating_ip.is_some());
         for (task, node) in tasks
             .filter(|task| task.observed.is_ready())
             .filter_map(|task| Some((task, state.node_of(task)?)))

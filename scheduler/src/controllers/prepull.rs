@@ -1,23 +1,26 @@
-//! Delays each run of a cron job with `imagePullPolicy: always` until its images have been pulled again.
+//! Delays each run of a cron job with `imagePullPolicy: always` until its images have been pulled
+//! again.
 //!
-//! The planner keeps proposing a due run until it starts, so only the pull in progress needs tracking, in
-//! memory. A new leader pulls again.
+//! The planner keeps proposing a due run until it starts, so only the pull in progress needs
+//! tracking, in memory. A new leader pulls again.
 
-use crate::api::ImagePuller;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
 use dray_model::ids::WorkloadName;
 use dray_model::image::PullPolicy;
 use dray_scheduler_core::plan::PlanStep;
 use dray_scheduler_core::{Op, State};
 use futures::FutureExt as _;
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::api::ImagePuller;
+
 /// Timeout for pulling all container images of one cron job run.
 const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// Maximum age of the result of pulling a cron job's container images. An older result belongs to a run that
-/// has since been skipped.
+/// Maximum age of the result of pulling a cron job's container images. An older result belongs to a
+/// run that has since been skipped.
 const RESULT_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The completion time and result of pulling the container images for one cron job run.
@@ -34,12 +37,13 @@ impl Prepulls {
         Prepulls { pull, in_progress: BTreeMap::new() }
     }
 
-    /// Filters a planned command: holds back the start of a cron job run while its container images are being
-    /// pulled, and skips the run if a pull failed.
+    /// Filters a planned command: holds back the start of a cron job run while its container images
+    /// are being pulled, and skips the run if a pull failed.
     pub(crate) fn admit(&mut self, state: &State, step: PlanStep) -> Option<PlanStep> {
         let Op::StartRun { workload, due_ms } = &step.op else { return Some(step) };
         let containers = state.workload(workload)?.spec.template.containers.iter();
-        let always = containers.filter(|container| container.image_pull_policy == PullPolicy::Always);
+        let always =
+            containers.filter(|container| container.image_pull_policy == PullPolicy::Always);
         let images: Vec<String> = always.map(|container| container.image.clone()).collect();
         if images.is_empty() {
             return Some(step);
@@ -56,28 +60,35 @@ impl Prepulls {
         })
     }
 
-    /// Starts or polls the pull of a workload's container images. Returns `None` while the pull is in
-    /// progress.
+    /// Starts or polls the pull of a workload's container images. Returns `None` while the pull is
+    /// in progress.
     fn poll(
         &mut self,
         workload: &WorkloadName,
         images: Vec<String>,
         pulled_for: Option<String>,
     ) -> Option<Result<(), String>> {
-        let start = || AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images, pulled_for)));
-        let joined = self.in_progress.entry(workload.clone()).or_insert_with(start).now_or_never()?;
+        let start = || {
+            AbortOnDropHandle::new(tokio::spawn(pull_all(self.pull.clone(), images, pulled_for)))
+        };
+        let joined =
+            self.in_progress.entry(workload.clone()).or_insert_with(start).now_or_never()?;
         self.in_progress.remove(workload);
         let (ended, result) = joined.ok()?;
         (ended.elapsed() <= RESULT_AGE_MAX).then_some(result)
     }
 }
 
-async fn pull_all(pull: ImagePuller, images: Vec<String>, pulled_for: Option<String>) -> PullOutcome {
+async fn pull_all(
+    pull: ImagePuller,
+    images: Vec<String>,
+    pulled_for: Option<String>,
+) -> PullOutcome {
     let pulling = async {
         for image in images {
-            pull(image.clone(), pulled_for.clone())
-                .await
-                .map_err(|why| format!("failed to pull {image} (`imagePullPolicy: always`): {why}"))?;
+            pull(image.clone(), pulled_for.clone()).await.map_err(|why| {
+                format!("failed to pull {image} (`imagePullPolicy: always`): {why}")
+            })?;
         }
         Ok(())
     };

@@ -1,9 +1,9 @@
-//! Streams endpoint locations (which node has which IP address) to subscribed nodes, with an update whenever
-//! an address moves.
+//! Streams endpoint locations (which node has which IP address) to subscribed nodes, with an update
+//! whenever an address moves.
 //!
-//! Every scheduler serves this from its local state, to spread the load. One Tokio task per scheduler
-//! processes state changes and wakes the subscribers of each moved address, so the cost of a change doesn't
-//! depend on the number of nodes.
+//! Every scheduler serves this from its local state, to spread the load. One Tokio task per
+//! scheduler processes state changes and wakes the subscribers of each moved address, so the cost
+//! of a change doesn't depend on the number of nodes.
 //!
 //! ```text
 //! state, change ring --> map: which addresses moved --> subscribers to notify --> one stream per node
@@ -13,10 +13,10 @@ mod catalog;
 mod map;
 mod subscribers;
 
-use crate::access::auth;
-use crate::api::error::refusal_status;
-use crate::cluster::{Cluster, RpcResult, STALENESS_MAX};
-use crate::raft::error::ReadError;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
 use catalog::Catalog;
 use dray_model::catalog::CatalogChange;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
@@ -25,9 +25,6 @@ use dray_proto::internal as wire;
 use dray_scheduler_core::Refusal;
 use map::EndpointMap;
 use parking_lot::Mutex;
-use std::future::Future;
-use std::sync::Arc;
-use std::time::Duration;
 use subscribers::{StreamId, Subscribers};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -35,20 +32,25 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use wire::endpoint_service_server::EndpointServiceServer;
 
+use crate::access::auth;
+use crate::api::error::refusal_status;
+use crate::cluster::{Cluster, RpcResult, STALENESS_MAX};
+use crate::raft::error::ReadError;
+
 /// Timeout for a node's first subscription request on a new stream of endpoint locations.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a scheduler without a Raft leader keeps streaming endpoint locations to nodes that accept stale
-/// data. Those nodes then try another scheduler.
+/// How long a scheduler without a Raft leader keeps streaming endpoint locations to nodes that
+/// accept stale data. Those nodes then try another scheduler.
 const LEADERLESS_STALE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long changes to the service catalog (all workloads and their tasks) are batched, because each update
-/// goes to every node.
+/// How long changes to the service catalog (all workloads and their tasks) are batched, because
+/// each update goes to every node.
 const CATALOG_BATCH_DELAY: Duration = Duration::from_millis(50);
-/// Maximum number of endpoint updates queued for a slow node. Further changes are coalesced into the next
-/// update.
+/// Maximum number of endpoint updates queued for a slow node. Further changes are coalesced into
+/// the next update.
 const RESPONSE_QUEUE_LEN: usize = 2;
 
-/// The gRPC service that streams endpoint locations (which node hosts which IP address) and the service
-/// catalog to nodes. Cheap to clone.
+/// The gRPC service that streams endpoint locations (which node hosts which IP address) and the
+/// service catalog to nodes. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct EndpointsService {
     cluster: Cluster,
@@ -67,7 +69,11 @@ struct EndpointState {
 impl EndpointsService {
     /// Creates the `Endpoints` gRPC service with no subscribed nodes.
     pub fn new(cluster: Cluster) -> EndpointsService {
-        EndpointsService { cluster, shared: Arc::default(), catalog_changed: watch::Sender::new(()) }
+        EndpointsService {
+            cluster,
+            shared: Arc::default(),
+            catalog_changed: watch::Sender::new(()),
+        }
     }
 
     /// Returns the tonic server for the `Endpoints` gRPC service.
@@ -75,8 +81,8 @@ impl EndpointsService {
         EndpointServiceServer::new(self.clone())
     }
 
-    /// Propagates changes of endpoint locations and of the service catalog to the subscribed nodes, until
-    /// this scheduler's Raft replica stops.
+    /// Propagates changes of endpoint locations and of the service catalog to the subscribed nodes,
+    /// until this scheduler's Raft replica stops.
     pub async fn run(self) {
         let mut applied = self.cluster.handle().subscribe_applied();
         let mut due = None;
@@ -94,8 +100,9 @@ impl EndpointsService {
         }
     }
 
-    /// Updates the endpoint locations and the service catalog from new cluster state changes, and returns
-    /// whether the catalog changed. Lock order: the cluster state first, then [`EndpointState`].
+    /// Updates the endpoint locations and the service catalog from new cluster state changes, and
+    /// returns whether the catalog changed. Lock order: the cluster state first, then
+    /// [`EndpointState`].
     fn catch_up(&self) -> bool {
         self.cluster.handle().view_with_ring(|state, ring| {
             let mut shared = self.shared.lock();
@@ -105,8 +112,9 @@ impl EndpointsService {
         })
     }
 
-    /// Brings this scheduler's endpoint locations and service catalog at least as up to date as anything that
-    /// any scheduler has sent to nodes. Without a Raft leader this fails, unless the node accepts stale data.
+    /// Brings this scheduler's endpoint locations and service catalog at least as up to date as
+    /// anything that any scheduler has sent to nodes. Without a Raft leader this fails, unless the
+    /// node accepts stale data.
     async fn sync(&self, accept_old: bool) -> Result<(), Status> {
         match (self.cluster.handle().status().leader, accept_old) {
             (Some(_), _) => self.cluster.read_barrier().await?,
@@ -130,22 +138,29 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
     ) -> RpcResult<Self::WatchStream> {
         let node = auth::node(&request)?;
         let mut requests = request.into_inner();
-        let timed_out =
-            |_| Status::deadline_exceeded("timed out waiting for the node to subscribe to endpoints");
-        let first = timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await.map_err(timed_out)??;
+        let timed_out = |_| {
+            Status::deadline_exceeded("timed out waiting for the node to subscribe to endpoints")
+        };
+        let first =
+            timeout(FIRST_REQUEST_TIMEOUT, requests.message()).await.map_err(timed_out)??;
         let first = first.ok_or_else(|| ValidationError::field("follow", "is required"))?;
         let first = EndpointSubscription::try_from(first)?;
         self.cluster.handle().cluster_id().ok_or(ReadError::Uninitialized)?;
         self.sync(first.allow_stale).await?;
-        // A stale catalog would remove DNS names, service IPs and firewall rules from running tasks.
-        let contains =
-            self.cluster.handle().view(|state| state.identity().check_contains(first.seen.as_ref()));
+        // A stale catalog would remove DNS names, service IPs and firewall rules from running
+        // tasks.
+        let contains = self
+            .cluster
+            .handle()
+            .view(|state| state.identity().check_contains(first.seen.as_ref()));
         contains.map_err(|mismatch| Status::failed_precondition(mismatch.to_string()))?;
-        // A node whose own assignment is in the log may still know newer locations of other nodes' tasks.
+        // A node whose own assignment is in the log may still know newer locations of other nodes'
+        // tasks.
         if self.cluster.handle().view(|state| state.identity().is_on_hold()) {
             return Err(refusal_status(Refusal::ClusterOnHold));
         }
-        let leaderless_timeout = if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { STALENESS_MAX };
+        let leaderless_timeout =
+            if first.allow_stale { LEADERLESS_STALE_TIMEOUT } else { STALENESS_MAX };
         let too_old = self.cluster.clone().until_stale(leaderless_timeout);
         let (queue, responses) = mpsc::channel(RESPONSE_QUEUE_LEN);
         let (id, wake) = self.shared.lock().subscribers.open(node);
@@ -161,15 +176,16 @@ impl wire::endpoint_service_server::EndpointService for EndpointsService {
     }
 }
 
-/// The gRPC stream of endpoint locations to one node, which lasts until the node or the scheduler closes it.
+/// The gRPC stream of endpoint locations to one node, which lasts until the node or the scheduler
+/// closes it.
 struct NodeStream {
     id: StreamId,
     /// Notified when there are endpoint updates to send.
     wake: Arc<Notify>,
     shared: Arc<Mutex<EndpointState>>,
     queue: mpsc::Sender<Result<wire::EndpointUpdateResponse, Status>>,
-    /// The node's position in the service catalog (all workloads and their tasks), if it subscribed to the
-    /// catalog.
+    /// The node's position in the service catalog (all workloads and their tasks), if it subscribed
+    /// to the catalog.
     catalog: Option<CatalogCursor>,
 }
 
@@ -227,7 +243,8 @@ impl NodeStream {
         let mut has_update = false;
         let queue = self.queue.clone();
         loop {
-            // Cancel safe: tonic buffers a partially read message, and `has_update` records the wakeup.
+            // Cancel safe: tonic buffers a partially read message, and `has_update` records the
+            // wakeup.
             tokio::select! {
                 request = requests.message() => match request? {
                     Some(request) => self.update_subscription(request.try_into()?)?,
@@ -256,8 +273,8 @@ impl NodeStream {
     fn next_response(&mut self) -> Result<wire::EndpointUpdateResponse, Status> {
         let mut shared = self.shared.lock();
         let pending = shared.subscribers.take_pending(self.id);
-        let pending =
-            pending.ok_or_else(|| Status::aborted("the node has opened a newer stream of endpoints"))?;
+        let pending = pending
+            .ok_or_else(|| Status::aborted("the node has opened a newer stream of endpoints"))?;
         let catalog = self.catalog.as_mut().and_then(|reader| reader.next_part(&shared.catalog));
         Ok(EndpointUpdate { catalog, ..shared.map.look_up(pending) }.into())
     }

@@ -1,17 +1,11 @@
 //! The `Raft` gRPC service, which schedulers call on each other.
 
-use crate::access::audit::AuditLog;
-use crate::access::auth;
-use crate::cluster::membership::removal;
-use crate::cluster::{Cluster, RpcResult};
-use crate::nodes::transfers::{ProgressTracker, stream_to_follower};
-use crate::raft::host::RaftHandle;
-use crate::raft::submit;
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::raft_service_server::{self, RaftServiceServer};
 use dray_proto::internal::{
-    InitializeRequest, InitializeResponse, NodeUsageReport, RaftFrame, RaftSendResponse, RaftStatusRequest,
-    SubmitRequest, SubmitResponse, TransferProgress, TransfersRequest, UsageRequest, VoterStatus,
+    InitializeRequest, InitializeResponse, NodeUsageReport, RaftFrame, RaftSendResponse,
+    RaftStatusRequest, SubmitRequest, SubmitResponse, TransferProgress, TransfersRequest,
+    UsageRequest, VoterStatus,
 };
 use dray_proto::v1::{AuditEntry, ExportAuditLogRequest};
 use futures::stream::BoxStream;
@@ -20,6 +14,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
+
+use crate::access::audit::AuditLog;
+use crate::access::auth;
+use crate::cluster::membership::removal;
+use crate::cluster::{Cluster, RpcResult};
+use crate::nodes::transfers::{ProgressTracker, stream_to_follower};
+use crate::raft::host::RaftHandle;
+use crate::raft::submit;
 
 /// Serves Raft messages, forwarded proposals and status requests from the other schedulers.
 #[derive(Debug, Clone)]
@@ -47,7 +49,8 @@ impl RaftService {
         if self.cluster.peers().is_removed(id) { Err(removal(&self.cluster, id)) } else { Ok(()) }
     }
 
-    /// Refuses a scheduler that was never added. Only for calls that a lagging scheduler needn't serve.
+    /// Refuses a scheduler that was never added. Only for calls that a lagging scheduler needn't
+    /// serve.
     fn require_member<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let id = auth::scheduler(request)?;
         if self.cluster.peers().members().current().contains_key(&id) {
@@ -58,7 +61,8 @@ impl RaftService {
 }
 
 impl Interceptor for RaftService {
-    /// Admits a scheduler that isn't in this one's log: it may have been added since, and be the leader by now.
+    /// Admits a scheduler that isn't in this one's log: it may have been added since, and be the
+    /// leader by now.
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         self.check_not_removed(auth::scheduler(&request)?).map(|()| request)
     }
@@ -85,7 +89,10 @@ impl raft_service_server::RaftService for RaftService {
         Ok(Response::new(submit::execute(self.handle(), request.into_inner()).await))
     }
 
-    async fn transfers(&self, request: Request<TransfersRequest>) -> RpcResult<Self::TransfersStream> {
+    async fn transfers(
+        &self,
+        request: Request<TransfersRequest>,
+    ) -> RpcResult<Self::TransfersStream> {
         self.require_member(&request)?;
         if !self.handle().status().is_leader {
             return Err(self.cluster.not_leader());
@@ -101,7 +108,10 @@ impl raft_service_server::RaftService for RaftService {
         Ok(Response::new(tokio_stream::iter(known.into_iter().map(Ok).collect::<Vec<_>>())))
     }
 
-    async fn initialize(&self, request: Request<InitializeRequest>) -> RpcResult<InitializeResponse> {
+    async fn initialize(
+        &self,
+        request: Request<InitializeRequest>,
+    ) -> RpcResult<InitializeResponse> {
         self.handle().initialize(request.into_inner().snapshot.into()).await?;
         tracing::info!("joined the cluster as a learner");
         Ok(Response::new(InitializeResponse {}))

@@ -1,22 +1,21 @@
 //! Sessions with node agents, served by the leader.
 //!
-//! An agent sends `Hello`, is registered in the Raft log, and receives `Welcome` and its full assignment,
-//! then a diff for each change. A heartbeat is acknowledged only after a quorum has confirmed this
-//! scheduler's leadership, later than the heartbeat's arrival. [`dray_scheduler_core::liveness`] explains why this
-//! makes leases safe. The agent's reports are proposed as commands.
+//! An agent sends `Hello`, is registered in the Raft log, and receives `Welcome` and its full
+//! assignment, then a diff for each change. A heartbeat is acknowledged only after a quorum has
+//! confirmed this scheduler's leadership, later than the heartbeat's arrival.
+//! [`dray_scheduler_core::liveness`] explains why this makes leases safe. The agent's reports are
+//! proposed as commands.
 
 mod admit;
 mod attached;
 mod reports;
 
-use crate::access::auth;
-use crate::api::error::refusal_status;
-use crate::cluster::trust::Renewer;
-use crate::cluster::{Cluster, RpcResult};
-use crate::nodes::session_registry::{SessionRegistry, SessionSignals};
-use crate::nodes::transfers::ProgressTracker;
-use crate::nodes::upgrade::{ProtocolRange, check_agent};
-use crate::raft::host::RaftStatus;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
 use attached::ActiveSession;
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_model::node::NodeInfo;
@@ -32,11 +31,6 @@ use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use prost::Message as _;
-use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -50,22 +44,32 @@ use wire::agent_message::Message::Hello;
 use wire::scheduler_message::Message;
 use wire::session_service_server::{self, SessionServiceServer};
 
+use crate::access::auth;
+use crate::api::error::refusal_status;
+use crate::cluster::trust::Renewer;
+use crate::cluster::{Cluster, RpcResult};
+use crate::nodes::session_registry::{SessionRegistry, SessionSignals};
+use crate::nodes::transfers::ProgressTracker;
+use crate::nodes::upgrade::{ProtocolRange, check_agent};
+use crate::raft::host::RaftStatus;
+
 /// Timeout for an agent's initial `Hello` message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a connecting node agent is kept waiting for a Raft leader election to finish. Shorter than the
-/// agent's own timeout.
+/// How long a connecting node agent is kept waiting for a Raft leader election to finish. Shorter
+/// than the agent's own timeout.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of messages queued for a slow agent.
 const SESSION_QUEUE_LEN: usize = 64;
 /// Maximum size of a session message from an agent.
 const SESSION_MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of a node agent's `Hello` message. Limited because the node description in it is stored in
-/// the replicated cluster state.
+/// Maximum size of a node agent's `Hello` message. Limited because the node description in it is
+/// stored in the replicated cluster state.
 const HELLO_BYTES_MAX: usize = 256 << 10;
 
 type Relay = AbortOnDropHandle<std::io::Result<()>>;
 
-/// The `AgentSession` gRPC service, through which each node agent keeps a session with the Raft leader.
+/// The `AgentSession` gRPC service, through which each node agent keeps a session with the Raft
+/// leader.
 #[derive(Debug, Clone)]
 pub struct SessionService {
     pub cluster: Cluster,
@@ -83,15 +87,20 @@ impl SessionService {
         SessionServiceServer::new(self.clone()).max_decoding_message_size(limit)
     }
 
-    /// Fails unless this scheduler is the Raft leader. Waits briefly for an ongoing election, so that
-    /// thousands of agents don't have to poll.
+    /// Fails unless this scheduler is the Raft leader. Waits briefly for an ongoing election, so
+    /// that thousands of agents don't have to poll.
     async fn ensure_leader(&self) -> Result<(), Status> {
-        let is_decided =
-            |now: &RaftStatus| now.is_leader || now.leader.is_some_and(|leader| leader != self.cluster.id());
+        let is_decided = |now: &RaftStatus| {
+            now.is_leader || now.leader.is_some_and(|leader| leader != self.cluster.id())
+        };
         let mut raft_status = self.cluster.handle().subscribe_status();
         // On timeout, the check below returns the error.
         let _ = timeout(ELECTION_WAIT, raft_status.wait_for(is_decided)).await;
-        if self.cluster.handle().status().is_leader { Ok(()) } else { Err(self.cluster.not_leader()) }
+        if self.cluster.handle().status().is_leader {
+            Ok(())
+        } else {
+            Err(self.cluster.not_leader())
+        }
     }
 
     /// Refuses another boot of a node while the known one is alive.
@@ -102,15 +111,23 @@ impl SessionService {
             .view(|state| state.node(name).is_some_and(|node| node.info.boot_id != info.boot_id));
         if is_other_boot && self.sessions.is_connected(name) {
             return Err(Status::unavailable(format!(
-                "another machine is running as {name}; if this one is its clone, run `clusterctl leave` here"
+                "another machine is running as {name}; if this one is its clone, run `clusterctl \
+                 leave` here"
             )));
         }
         Ok(())
     }
 
     /// Records what a node claims, if that is new. Fails if its key was revoked.
-    async fn record_claims(&self, name: &NodeName, key: &str, info: &NodeInfo) -> Result<(), Status> {
-        if let Some(change) = self.cluster.handle().view(|state| state.trust().plan_claim(name, key, info)) {
+    async fn record_claims(
+        &self,
+        name: &NodeName,
+        key: &str,
+        info: &NodeInfo,
+    ) -> Result<(), Status> {
+        if let Some(change) =
+            self.cluster.handle().view(|state| state.trust().plan_claim(name, key, info))
+        {
             self.cluster.propose_as_leader(Op::ChangeTrust(change)).await?;
         }
         Ok(())
@@ -137,14 +154,15 @@ impl SessionService {
         Ok(Attachment { session, cluster_version, welcome, signals })
     }
 
-    /// Records in the Raft log the volumes on a node's disk that the cluster state doesn't know. Must
-    /// complete before the node's agent can report removing one of them.
+    /// Records in the Raft log the volumes on a node's disk that the cluster state doesn't know.
+    /// Must complete before the node's agent can report removing one of them.
     async fn record_unknown_volumes(
         &self,
         name: &NodeName,
         all: BTreeMap<VolumeDir, StoredVolume>,
     ) -> Result<(), Status> {
-        if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all)) {
+        if let Some(op) = self.cluster.handle().view(|state| plan_record_volumes(state, name, &all))
+        {
             self.cluster.propose_as_leader(op).await?;
         }
         Ok(())
@@ -154,7 +172,10 @@ impl SessionService {
         let timing = self.sessions.timing();
         wire::Welcome {
             cluster_cidr: state.cidr().to_string(),
-            overlay_ip: state.node(name).map(|node| node.overlay_ip.to_string()).unwrap_or_default(),
+            overlay_ip: state
+                .node(name)
+                .map(|node| node.overlay_ip.to_string())
+                .unwrap_or_default(),
             heartbeat_ms: timing.heartbeat_ms,
             lease_ms: timing.lease_ms,
             position: state.identity().position().map(Into::into),
@@ -194,20 +215,27 @@ impl session_service_server::SessionService for SessionService {
     type AttachStream = BoxStream<'static, Result<wire::SchedulerMessage, Status>>;
     type RelayStream = BoxStream<'static, Result<wire::RelayedBytes, Status>>;
 
-    async fn relay(&self, request: Request<Streaming<wire::RelayedBytes>>) -> RpcResult<Self::RelayStream> {
+    async fn relay(
+        &self,
+        request: Request<Streaming<wire::RelayedBytes>>,
+    ) -> RpcResult<Self::RelayStream> {
         let node = auth::node(&request)?;
         let leader = self.cluster.leader_address().ok_or_else(|| self.cluster.not_leader())?;
         let stream = TcpStream::connect(leader).await?;
 
         let (outgoing, responses) = mpsc::channel(1);
-        let relay = tokio::spawn(dray_discovery::relay::copy(stream, request.into_inner(), outgoing));
+        let relay =
+            tokio::spawn(dray_discovery::relay::copy(stream, request.into_inner(), outgoing));
         tracing::info!(%node, "relaying a connection to the leader");
         self.relays.lock().insert(node, AbortOnDropHandle::new(relay));
 
         Ok(Response::new(ReceiverStream::new(responses).map(Ok).boxed()))
     }
 
-    async fn attach(&self, request: Request<Streaming<wire::AgentMessage>>) -> RpcResult<Self::AttachStream> {
+    async fn attach(
+        &self,
+        request: Request<Streaming<wire::AgentMessage>>,
+    ) -> RpcResult<Self::AttachStream> {
         let holder = auth::node(&request)?;
         let certificate = Certificate::of_request(&request)?;
         let mut messages = request.into_inner();
@@ -218,13 +246,18 @@ impl session_service_server::SessionService for SessionService {
         let seen = hello.seen.map(Into::into);
         let (name, info) = hello.try_into()?;
         if name != holder {
-            return Err(auth::denied(format!("the certificate of {holder} is not valid for node {name}")));
+            return Err(auth::denied(format!(
+                "the certificate of {holder} is not valid for node {name}"
+            )));
         }
         let key = certificate.key.id();
         if let Some(assignment) = assignment.filter(|_| self.cluster.handle().status().is_leader) {
             self.record_claims(&name, &key, &info).await?;
-            let report =
-                HeldNode { info: info.clone(), assignment: assignment.try_into()?, volumes: volumes.clone() };
+            let report = HeldNode {
+                info: info.clone(),
+                assignment: assignment.try_into()?,
+                volumes: volumes.clone(),
+            };
             self.record_held_node(&name, report).await?;
         }
         self.admit(&name, seen).await?;
@@ -268,8 +301,9 @@ fn description_bytes(hello: &wire::Hello) -> usize {
 
 async fn hello(messages: &mut Streaming<wire::AgentMessage>) -> Result<wire::Hello, Status> {
     let first = timeout(HELLO_TIMEOUT, messages.message()).await;
-    let first = first
-        .map_err(|_| Status::deadline_exceeded("timed out waiting for the agent to describe its node"))??;
+    let first = first.map_err(|_| {
+        Status::deadline_exceeded("timed out waiting for the agent to describe its node")
+    })??;
     match first.and_then(|first| first.message) {
         Some(Hello(hello)) if description_bytes(&hello) > HELLO_BYTES_MAX => {
             Err(ValidationError::field("hello", format!("exceeds {HELLO_BYTES_MAX} bytes")).into())

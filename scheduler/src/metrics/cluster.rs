@@ -1,5 +1,7 @@
 //! The metrics that describe the replicated state, which only the leader exports.
 
+use std::fmt::Debug;
+
 use dray_model::node_probe::NodeProbe;
 use dray_model::spec::WorkloadKind;
 use dray_model::usage::TaskUsage;
@@ -10,10 +12,11 @@ use dray_scheduler_core::volume_replication::VolumeGroup;
 use dray_scheduler_core::{State, backups, conditions};
 use dray_telemetry::{Scrape, seconds, task_labels};
 use heck::ToSnakeCase;
-use std::fmt::Debug;
 
 const PHASES: [TaskPhase; 9] = {
-    use TaskPhase::{BackOff, Exited, Failed, Pending, Preparing, Running, Stopped, Stopping, Unknown};
+    use TaskPhase::{
+        BackOff, Exited, Failed, Pending, Preparing, Running, Stopped, Stopping, Unknown,
+    };
     [Pending, Preparing, Running, BackOff, Stopping, Exited, Failed, Stopped, Unknown]
 };
 
@@ -28,7 +31,8 @@ pub(super) fn add(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsag
 
 fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) {
     let cores = |millis: u64| millis as f64 / 1000.0;
-    let nodes = state.nodes().values().zip(usage).map(|(node, used)| (node, state.used(&node.name), used));
+    let nodes =
+        state.nodes().values().zip(usage).map(|(node, used)| (node, state.used(&node.name), used));
     scrape
         .rows(nodes, |(node, ..)| vec![("node", node.name.to_string())])
         .add("dray_node_ready", "Whether the node is neither lost nor silent", |(node, ..)| {
@@ -47,30 +51,41 @@ fn add_nodes(scrape: &mut Scrape, state: &State, usage: Vec<Option<TaskUsage>>) 
         .add("dray_node_cpu_capacity_cores", "CPU that the node offers", |(node, ..)| {
             cores(node.info.capacity.cpu_millis)
         })
-        .add("dray_node_cpu_reserved_cores", "CPU that the node's tasks request", |(_, reserved, _)| {
-            cores(reserved.cpu_millis)
-        })
+        .add(
+            "dray_node_cpu_reserved_cores",
+            "CPU that the node's tasks request",
+            |(_, reserved, _)| cores(reserved.cpu_millis),
+        )
         .add("dray_node_cpu_usage_cores", "CPU in use, as the balancer sees it", |(.., used)| {
             used.map(|used| cores(used.cpu_millis))
         })
         .add("dray_node_memory_capacity_bytes", "Memory that the node offers", |(node, ..)| {
             node.info.capacity.memory_bytes
         })
-        .add("dray_node_memory_reserved_bytes", "Memory that the node's tasks request", |(_, reserved, _)| {
-            reserved.memory_bytes
-        })
-        .add("dray_node_memory_usage_bytes", "The working set of all that runs on the node", |(.., used)| {
-            used.map(|used| used.working_set_bytes)
-        });
+        .add(
+            "dray_node_memory_reserved_bytes",
+            "Memory that the node's tasks request",
+            |(_, reserved, _)| reserved.memory_bytes,
+        )
+        .add(
+            "dray_node_memory_usage_bytes",
+            "The working set of all that runs on the node",
+            |(.., used)| used.map(|used| used.working_set_bytes),
+        );
 }
 
 fn add_probes(scrape: &mut Scrape, state: &State) {
-    let all = state.nodes().values().flat_map(|node| NodeProbe::CONDITIONS.map(|kind| (node, kind)));
-    scrape.rows(all, |(node, kind)| vec![("node", node.name.to_string()), ("probe", kind.to_string())]).add(
-        "dray_node_probe_failing",
-        "Whether a probe of the node's disk or network fails",
-        |(node, kind)| state.faults_of(node).any(|(probe, _)| probe.condition() == *kind),
-    );
+    let all =
+        state.nodes().values().flat_map(|node| NodeProbe::CONDITIONS.map(|kind| (node, kind)));
+    scrape
+        .rows(all, |(node, kind)| {
+            vec![("node", node.name.to_string()), ("probe", kind.to_string())]
+        })
+        .add(
+            "dray_node_probe_failing",
+            "Whether a probe of the node's disk or network fails",
+            |(node, kind)| state.faults_of(node).any(|(probe, _)| probe.condition() == *kind),
+        );
 }
 
 fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
@@ -84,10 +99,12 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
         })
         .add(
             "dray_workload_replicas_desired",
-            "Tasks that a service or daemon should have, except those that a user has paused or stopped",
+            "Tasks that a service or daemon should have, except those that a user has paused or \
+             stopped",
             |one| {
-                let stopped =
-                    state.tasks_of(&one.name).filter(|task| task.paused || task.suspended.is_some());
+                let stopped = state
+                    .tasks_of(&one.name)
+                    .filter(|task| task.paused || task.suspended.is_some());
                 (one.wanted() as usize).saturating_sub(stopped.count())
             },
         )
@@ -106,12 +123,16 @@ fn add_workloads(scrape: &mut Scrape, state: &State, now_ms: u64) {
     };
     scrape
         .rows(state.tasks().values(), |task| task_labels(&task.id))
-        .add("dray_task_restarts_total", "Restarts of the task's containers since it was placed", |task| {
-            task.observed.restarts
-        })
-        .add("dray_task_last_exit_oom_killed", "Whether the task last exited for lack of memory", |task| {
-            task.observed.last_exit.map(|exit| exit.oom_killed)
-        })
+        .add(
+            "dray_task_restarts_total",
+            "Restarts of the task's containers since it was placed",
+            |task| task.observed.restarts,
+        )
+        .add(
+            "dray_task_last_exit_oom_killed",
+            "Whether the task last exited for lack of memory",
+            |task| task.observed.last_exit.map(|exit| exit.oom_killed),
+        )
         .add("dray_task_pending_seconds", "How long the task has been waiting for a node", |task| {
             waiting_ms(task).map(seconds)
         })
@@ -136,7 +157,9 @@ fn add_migrations(scrape: &mut Scrape, state: &State) {
         .into_iter()
         .flat_map(|trigger| MigrationResult::ALL.map(|result| (trigger, result)));
     scrape
-        .rows(all, |(trigger, result)| vec![("trigger", spelled(trigger)), ("result", spelled(result))])
+        .rows(all, |(trigger, result)| {
+            vec![("trigger", spelled(trigger)), ("result", spelled(result))]
+        })
         .add("dray_migrations_total", "Finished migrations", |(trigger, result)| {
             totals.count(*trigger, *result)
         });
@@ -162,7 +185,8 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
         .rows(replicated, |(_, group)| task_labels(&group.first().id.task))
         .add(
             "dray_volume_replica_lag_seconds",
-            "The period of writes that the replica of a task's volumes lacks. Without a replica, their age",
+            "The period of writes that the replica of a task's volumes lacks. Without a replica, \
+             their age",
             |(_, group)| match group.complete_replica() {
                 Some(replica) => group.current_lag(replica, now_ms).as_secs_f64(),
                 None => seconds(now_ms.saturating_sub(group.first().created_ms)),
@@ -184,9 +208,11 @@ fn add_volumes(scrape: &mut Scrape, state: &State, now_ms: u64) {
             "When the last stored backup of a task's volumes started, or 0",
             |backup| seconds(backup.last.success_ms),
         )
-        .add("dray_volume_backup_interval_seconds", "Time between backups of a task's volumes", |backup| {
-            backup.spec.interval.as_secs_f64()
-        });
+        .add(
+            "dray_volume_backup_interval_seconds",
+            "Time between backups of a task's volumes",
+            |backup| backup.spec.interval.as_secs_f64(),
+        );
 }
 
 fn spelled(variant: &impl Debug) -> String {

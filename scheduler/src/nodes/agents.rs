@@ -1,5 +1,9 @@
-//! gRPC channels to node agents. Short calls share one connection per node. A stream whose pace a user sets gets its
-//! own, because an unread stream holds a part of its connection's HTTP/2 window.
+//! gRPC channels to node agents. Short calls share one connection per node. A stream whose pace a
+//! user sets gets its own, because an unread stream holds a part of its connection's HTTP/2 window.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use dray_model::ids::NodeName;
 use dray_pki::connect::ExpectedPeer;
@@ -7,9 +11,6 @@ use dray_pki::tls::{Credentials, Peer};
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -27,8 +28,8 @@ pub struct AgentChannels {
 }
 
 impl AgentChannels {
-    /// Creates an empty cache of gRPC channels to node agents, which connect with this scheduler's TLS
-    /// credentials.
+    /// Creates an empty cache of gRPC channels to node agents, which connect with this scheduler's
+    /// TLS credentials.
     pub fn new(credentials: Credentials) -> AgentChannels {
         AgentChannels { credentials, channels: Arc::default() }
     }
@@ -45,7 +46,8 @@ impl AgentChannels {
         self.channel(node, address).map(peer)
     }
 
-    /// Returns a `NodeImageService` client for the agent of `node` at `address`, with a connection of its own.
+    /// Returns a `NodeImageService` client for the agent of `node` at `address`, with a connection
+    /// of its own.
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
@@ -58,7 +60,8 @@ impl AgentChannels {
             .max_decoding_message_size(AGENT_MESSAGE_BYTES_MAX))
     }
 
-    /// Returns the cached channel to the agent of `node` at `address`, creating the channel if needed.
+    /// Returns the cached channel to the agent of `node` at `address`, creating the channel if
+    /// needed.
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
@@ -75,14 +78,20 @@ impl AgentChannels {
     ///
     /// # Errors
     /// Fails if the TLS certificates are invalid.
-    pub fn dedicated_channel(&self, node: &NodeName, address: SocketAddr) -> Result<Channel, Status> {
+    pub fn dedicated_channel(
+        &self,
+        node: &NodeName,
+        address: SocketAddr,
+    ) -> Result<Channel, Status> {
         let expected_peer = ExpectedPeer::Exactly(Peer::Node(node.clone()));
         self.credentials
             .channel_with(&address.to_string(), expected_peer, |endpoint| {
                 endpoint.initial_stream_window_size(STREAM_WINDOW_BYTES)
             })
             .map_err(|error| {
-                Status::internal(format!("failed to create a channel to the agent on {node}: {error}"))
+                Status::internal(format!(
+                    "failed to create a channel to the agent on {node}: {error}"
+                ))
             })
     }
 

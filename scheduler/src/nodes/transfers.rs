@@ -1,20 +1,22 @@
-//! Live progress of migrations. Agents report it to the leader, the leader streams it to the followers, and
-//! every scheduler shows it to users. It is kept only in memory, and a new leader
+//! Live progress of migrations. Agents report it to the leader, the leader streams it to the
+//! followers, and every scheduler shows it to users. It is kept only in memory, and a new leader
 //! receives it within a second.
 
-use crate::cluster::Cluster;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use dray_model::ids::MigrationId;
 use dray_model::migration::TransferStatus;
 use dray_proto::convert::ValidationError;
 use dray_proto::internal as wire;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
-use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tonic::{Status, Streaming};
 
-/// Delay between migration progress messages from the Raft leader to a follower, and between a follower's
-/// attempts to subscribe to them.
+use crate::cluster::Cluster;
+
+/// Delay between migration progress messages from the Raft leader to a follower, and between a
+/// follower's attempts to subscribe to them.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The latest reported progress of each running migration.
@@ -32,7 +34,9 @@ pub type ProgressSender = mpsc::Sender<Result<wire::TransferProgress, Status>>;
 impl ProgressTracker {
     /// Records the progress that an agent reported for a migration.
     pub fn record(&self, id: MigrationId, progress: TransferStatus) {
-        self.latest.send_if_modified(|progress_by_id| progress_by_id.insert(id, progress) != Some(progress));
+        self.latest.send_if_modified(|progress_by_id| {
+            progress_by_id.insert(id, progress) != Some(progress)
+        });
     }
 
     /// Drops the progress of migrations for which `is_open` returns false.
@@ -117,7 +121,10 @@ async fn copy(mut stream: Streaming<wire::TransferProgress>, transfers: &Progres
         match from_wire(message) {
             Ok(progress_by_id) => transfers.replace(progress_by_id),
             Err(error) => {
-                return tracing::warn!(%error, "received invalid migration progress from the leader");
+                return tracing::warn!(
+                    %error,
+                    "received invalid migration progress from the leader"
+                );
             }
         }
     }

@@ -1,17 +1,19 @@
 //! Raises the cluster version once all schedulers and agents support the next one.
 //!
-//! The leader queries the schedulers for their versions, and learns the agents' versions from their sessions.
-//! An unreachable scheduler, or a ready node that hasn't reattached, blocks the upgrade.
+//! The leader queries the schedulers for their versions, and learns the agents' versions from their
+//! sessions. An unreachable scheduler, or a ready node that hasn't reattached, blocks the upgrade.
 
-use crate::cluster::{Cluster, upgrade_blocker};
-use crate::nodes::session_registry::SessionRegistry;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
 use dray_model::NodeName;
 use dray_proto::status::Reason;
 use dray_scheduler_core::{ClusterVersion, Op, State};
-use std::ops::RangeInclusive;
-use std::time::Duration;
 use tokio::time::sleep;
 use tonic::Status;
+
+use crate::cluster::{Cluster, upgrade_blocker};
+use crate::nodes::session_registry::SessionRegistry;
 
 /// Interval between checks whether the cluster version can be raised.
 const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,14 +42,15 @@ pub fn check_agent(
         _ => ("new", supported.start()),
     };
     let message = format!(
-        "the agent on {node} is too {age} for this cluster: it supports version {nearest} of the agent protocol, but the \
-        cluster uses version {needed}; install the same release as the schedulers. The node's containers keep running"
+        "the agent on {node} is too {age} for this cluster: it supports version {nearest} of the \
+         agent protocol, but the cluster uses version {needed}; install the same release as the \
+         schedulers. The node's containers keep running"
     );
     Err(Reason::AgentVersion.status(message))
 }
 
-/// Raises the cluster version whenever this scheduler is the Raft leader and all schedulers and node agents
-/// support the next one. Returns when this scheduler's Raft replica stops.
+/// Raises the cluster version whenever this scheduler is the Raft leader and all schedulers and
+/// node agents support the next one. Returns when this scheduler's Raft replica stops.
 pub async fn run(cluster: Cluster, sessions: SessionRegistry) {
     let mut raft_status = cluster.handle().subscribe_status();
     while raft_status.wait_for(|raft_status| raft_status.is_leader).await.is_ok() {
@@ -62,7 +65,10 @@ pub async fn run(cluster: Cluster, sessions: SessionRegistry) {
 }
 
 /// Returns the next cluster version if all schedulers and agents support it.
-async fn next_cluster_version(cluster: &Cluster, sessions: &SessionRegistry) -> Option<ClusterVersion> {
+async fn next_cluster_version(
+    cluster: &Cluster,
+    sessions: &SessionRegistry,
+) -> Option<ClusterVersion> {
     let next = cluster.handle().view(State::cluster_version).next();
     let protocol = agent_protocol(next);
     let is_known_here = upgrade_blocker(&cluster.local_status(), next).is_none();

@@ -1,7 +1,9 @@
-//! Gives every scheduler access to the leader's resource usage metrics. A follower fetches a copy for each
-//! request.
+//! Gives every scheduler access to the leader's resource usage metrics. A follower fetches a copy
+//! for each request.
 
-use crate::cluster::Cluster;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use dray_model::NodeName;
 use dray_model::usage::NodeUsage;
 use dray_proto::convert::{report_from_wire, report_with_histories};
@@ -9,10 +11,10 @@ use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::internal::{NodeUsageReport, UsageRequest};
 use dray_scheduler_core::State;
 use dray_scheduler_core::load::{ClusterLoad, Metrics};
-use std::collections::BTreeSet;
-use std::time::Duration;
 use tonic::Status;
 use tonic::transport::Channel;
+
+use crate::cluster::Cluster;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -26,8 +28,8 @@ pub(crate) enum UsageDetail<'a> {
     HistoriesOf(&'a BTreeSet<NodeName>),
 }
 
-/// Calls `read` with the cluster state, the Raft leader's resource usage metrics and the current time. The
-/// metrics are empty if the leader doesn't respond.
+/// Calls `read` with the cluster state, the Raft leader's resource usage metrics and the current
+/// time. The metrics are empty if the leader doesn't respond.
 pub(crate) async fn with_metrics<T>(
     cluster: &Cluster,
     detail: UsageDetail<'_>,
@@ -46,7 +48,12 @@ pub(crate) async fn with_metrics<T>(
         let now_ms = cluster.handle().now_ms(state);
         for NodeUsageReport { node, usage } in known.unwrap_or_default() {
             if let Some(node) = node.parse().ok().and_then(|name| state.node(&name)) {
-                metrics.record(state, node, report_from_wire(&usage.unwrap_or_default(), now_ms), now_ms);
+                metrics.record(
+                    state,
+                    node,
+                    report_from_wire(&usage.unwrap_or_default(), now_ms),
+                    now_ms,
+                );
             }
         }
         read(state, &metrics, now_ms)
@@ -55,7 +62,10 @@ pub(crate) async fn with_metrics<T>(
 
 /// Returns the current load of all nodes and tasks.
 pub(crate) async fn loads(cluster: &Cluster) -> ClusterLoad {
-    with_metrics(cluster, UsageDetail::Histories, |state, metrics, now_ms| metrics.loads(state, now_ms)).await
+    with_metrics(cluster, UsageDetail::Histories, |state, metrics, now_ms| {
+        metrics.loads(state, now_ms)
+    })
+    .await
 }
 
 async fn fetch(leader: Channel, detail: UsageDetail<'_>) -> Result<Vec<NodeUsageReport>, Status> {
@@ -76,7 +86,10 @@ pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<No
     cluster.with_metrics(|state, metrics, now_ms| {
         let report = |node| {
             if request.totals_only {
-                Some((&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() }).into())
+                Some(
+                    (&NodeUsage { other: metrics.total(node, now_ms)?, ..NodeUsage::default() })
+                        .into(),
+                )
             } else {
                 Some(report_with_histories(&metrics.of_node(state, node, now_ms)?))
             }
@@ -85,7 +98,9 @@ pub(crate) fn usage_response(cluster: &Cluster, request: UsageRequest) -> Vec<No
             .nodes()
             .keys()
             .filter(|node| wanted.is_empty() || wanted.contains(node.as_str()))
-            .filter_map(|node| Some(NodeUsageReport { usage: Some(report(node)?), node: node.to_string() }))
+            .filter_map(|node| {
+                Some(NodeUsageReport { usage: Some(report(node)?), node: node.to_string() })
+            })
             .collect()
     })
 }

@@ -10,14 +10,14 @@ pub enum ProposeError {
     /// The Raft state machine rejected the command.
     #[error(transparent)]
     Refused(Box<Refusal>),
-    /// The write requires the Raft leader, which this scheduler isn't, and had no effect. Holds the leader's
-    /// address, if known.
+    /// The write requires the Raft leader, which this scheduler isn't, and had no effect. Holds the
+    /// leader's address, if known.
     #[error("this scheduler is not the Raft leader")]
     NotLeader(Option<String>),
     /// There is no Raft leader, or the leader is unreachable.
     #[error(
-        "no leader is elected, so nothing was changed; retry when a quorum of the \
-        schedulers is available"
+        "no leader is elected, so nothing was changed; retry when a quorum of the schedulers is \
+         available"
     )]
     NoLeader,
     /// This scheduler belongs to no cluster.
@@ -25,14 +25,15 @@ pub enum ProposeError {
     Uninitialized,
     /// The Raft leader was lost before it responded, so the write may or may not have been applied.
     #[error(
-        "the leader was lost before it responded, so the change may or may not have been applied; retry with \
-        the same request_id, which applies it at most once"
+        "the leader was lost before it responded, so the change may or may not have been applied; \
+         retry with the same request_id, which applies it at most once"
     )]
     Unknown,
     /// The write needs a newer cluster version than some schedulers or agents support.
     #[error(
-        "this operation requires cluster version {needs}, but the cluster is at version {current}: {}; upgrade all schedulers and \
-        agents and retry (`clusterctl cluster status` shows their versions)",
+        "this operation requires cluster version {needs}, but the cluster is at version \
+         {current}: {}; upgrade all schedulers and agents and retry (`clusterctl cluster status` \
+         shows their versions)",
         if behind.is_empty() { "a node agent is too old" } else { behind }
     )]
     ClusterVersionTooOld {
@@ -40,16 +41,20 @@ pub enum ProposeError {
         needs: ClusterVersion,
         /// The current cluster version.
         current: ClusterVersion,
-        /// A description of the schedulers that keep the cluster version from being raised, because they are
-        /// too old or unreachable.
+        /// A description of the schedulers that keep the cluster version from being raised, because
+        /// they are too old or unreachable.
         behind: String,
     },
     /// The Raft leader has too many pending proposals.
-    #[error("the leading scheduler has too many pending changes, so nothing was changed; retry later")]
-    Overloaded,
-    /// A command or result failed to encode or decode, due to a bug or mismatched scheduler versions.
     #[error(
-        "failed to pass a change between schedulers: {0}; check that all schedulers run the same release"
+        "the leading scheduler has too many pending changes, so nothing was changed; retry later"
+    )]
+    Overloaded,
+    /// A command or result failed to encode or decode, due to a bug or mismatched scheduler
+    /// versions.
+    #[error(
+        "failed to pass a change between schedulers: {0}; check that all schedulers run the same \
+         release"
     )]
     Malformed(String),
 }
@@ -57,7 +62,8 @@ pub enum ProposeError {
 /// The reason why a linearizable read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The read requires the Raft leader, which this scheduler isn't. Holds the leader's address, if known.
+    /// The read requires the Raft leader, which this scheduler isn't. Holds the leader's address,
+    /// if known.
     #[error("this scheduler is not the Raft leader")]
     NotLeader(Option<String>),
     /// No Raft leader confirmed the linearizable read (ReadIndex) in time.
@@ -65,9 +71,9 @@ pub enum ReadError {
     NoLeader,
     /// This scheduler belongs to no cluster.
     #[error(
-        "this scheduler's data directory is empty. If it had data before, see docs/recovery.md: `clusterctl backup \
-         restore` must run on its machine. Otherwise, `clusterctl node add` adds it to a cluster, and `clusterctl cluster \
-         bootstrap` creates one"
+        "this scheduler's data directory is empty. If it had data before, see docs/recovery.md: \
+         `clusterctl backup restore` must run on its machine. Otherwise, `clusterctl node add` \
+         adds it to a cluster, and `clusterctl cluster bootstrap` creates one"
     )]
     Uninitialized,
     #[error("this scheduler was removed from the cluster; use another one")]

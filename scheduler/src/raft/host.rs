@@ -1,13 +1,30 @@
-//! The Raft host: the thread that drives this scheduler's Raft replica, and owns its on-disk log and its
-//! clock.
+//! The Raft host: the thread that drives this scheduler's Raft replica, and owns its on-disk log
+//! and its clock.
 //!
 //! ```text
 //! inbox, links, clock --> replica --> effects: send early, persist, send, respond
 //! ```
 //!
-//! Each iteration takes a batch of queued inputs, so that one fsync persists many commands. Readers see
-//! a copy of the replica's state, which is replaced once the writes are durable. So they never wait for the disk, and
-//! never see state that a crash could roll back.
+//! Each iteration takes a batch of queued inputs, so that one fsync persists many commands. Readers
+//! see a copy of the replica's state, which is replaced once the writes are durable. So they never
+//! wait for the disk, and never see state that a crash could roll back.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dray_linux::clock::unix_ms;
+use dray_model::ClusterId;
+use dray_scheduler_core::consensus::{
+    self, AppliedProposal, Backup, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft,
+    StartError, StepError, Ticket,
+};
+use dray_scheduler_core::{AffectedNodes, Clock, Command, RaftReplica, State};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::yield_now;
+use tokio::time::MissedTickBehavior;
 
 use super::error::{InitializeError, ProposeError};
 use super::log::{LogError, RaftLog, quarantine};
@@ -16,26 +33,11 @@ use super::ring::ChangeRing;
 use super::snapshot_file::StagedSnapshot;
 use super::transport::{LinkEvent, Transport};
 use crate::telemetry::instruments::Instruments;
-use dray_linux::clock::unix_ms;
-use dray_model::ClusterId;
-use dray_scheduler_core::consensus::{
-    self, AppliedProposal, Backup, Effects, EncodedSnapshot, Envelope, FatalError, SnapshotDraft, StartError,
-    StepError, Ticket,
-};
-use dray_scheduler_core::{AffectedNodes, Clock, Command, RaftReplica, State};
-use parking_lot::{Mutex, RwLock};
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::yield_now;
-use tokio::time::MissedTickBehavior;
 
 /// Capacity of the Raft thread's input queue (proposals, reads and messages from peers).
 const INBOX_LEN: usize = 8192;
-/// Maximum number of queued inputs (proposals, reads and messages from peers) processed per iteration of the
-/// Raft thread's loop.
+/// Maximum number of queued inputs (proposals, reads and messages from peers) processed per
+/// iteration of the Raft thread's loop.
 const INPUT_BATCH_MAX: usize = 1024;
 
 /// This scheduler's view of the Raft leadership and term.
@@ -43,7 +45,8 @@ const INPUT_BATCH_MAX: usize = 1024;
 pub struct RaftStatus {
     /// The ID of the last known Raft leader.
     pub leader: Option<u64>,
-    /// Whether this scheduler is the Raft leader and has applied all previously committed log entries.
+    /// Whether this scheduler is the Raft leader and has applied all previously committed log
+    /// entries.
     pub is_leader: bool,
     /// The current Raft term.
     pub term: u64,
@@ -58,8 +61,8 @@ pub enum HostError {
     /// Writing the Raft log or a Raft snapshot to disk failed.
     #[error("failed to persist the Raft log")]
     Log(#[from] LogError),
-    /// This scheduler's Raft data can no longer be trusted, and was marked as quarantined so that a restart
-    /// refuses it.
+    /// This scheduler's Raft data can no longer be trusted, and was marked as quarantined so that a
+    /// restart refuses it.
     #[error(transparent)]
     Quarantined(LogError),
     /// A thread or async runtime for the Raft replica failed to start.
@@ -90,8 +93,8 @@ struct Shared {
     started: Instant,
     status: watch::Sender<RaftStatus>,
     applied: watch::Sender<u64>,
-    /// The nodes whose assignments may have changed through the Raft log entries applied since the last
-    /// [`RaftHandle::take_affected`].
+    /// The nodes whose assignments may have changed through the Raft log entries applied since the
+    /// last [`RaftHandle::take_affected`].
     affected: Mutex<AffectedNodes>,
     instruments: Instruments,
 }
@@ -124,8 +127,8 @@ impl Shared {
     }
 }
 
-/// A handle for sending requests to the thread that runs Raft, and for reading the local cluster state. Cheap
-/// to clone.
+/// A handle for sending requests to the thread that runs Raft, and for reading the local cluster
+/// state. Cheap to clone.
 #[derive(Clone)]
 pub struct RaftHandle {
     inbox: mpsc::Sender<Input>,
@@ -150,8 +153,8 @@ pub struct HostParts {
     pub tick: Duration,
 }
 
-/// Starts the thread that runs this scheduler's Raft replica. The returned receiver gets the thread's fatal
-/// error, or nothing if it stops because the last handle was dropped.
+/// Starts the thread that runs this scheduler's Raft replica. The returned receiver gets the
+/// thread's fatal error, or nothing if it stops because the last handle was dropped.
 ///
 /// # Errors
 /// Fails if the thread or its runtime can't be created.
@@ -196,7 +199,8 @@ pub fn start(parts: HostParts) -> Result<(RaftHandle, oneshot::Receiver<HostErro
 }
 
 impl RaftHandle {
-    /// Proposes a command to Raft, stamped with the leader's clock, and waits until the command is applied.
+    /// Proposes a command to Raft, stamped with the leader's clock, and waits until the command is
+    /// applied.
     ///
     /// # Errors
     /// [`ProposeError::Unknown`] means that the command may have been applied.
@@ -207,9 +211,9 @@ impl RaftHandle {
         reply_rx.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
-    /// Confirms this scheduler's Raft leadership with a quorum and returns the Raft read index. A reader that
-    /// has applied the log up to that index sees all writes acknowledged before the call. Returns `None` if this
-    /// replica is not the leader.
+    /// Confirms this scheduler's Raft leadership with a quorum and returns the Raft read index. A
+    /// reader that has applied the log up to that index sees all writes acknowledged before the
+    /// call. Returns `None` if this replica is not the leader.
     pub async fn read_index(&self) -> Option<u64> {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.inbox.send(Input::Read(reply_tx)).await.ok()?;
@@ -242,9 +246,15 @@ impl RaftHandle {
     ///
     /// # Errors
     /// Fails if this scheduler belongs to a cluster.
-    pub async fn restore(&self, backup: Backup, address: SocketAddr) -> Result<(), InitializeError> {
-        self.initialize_with(Box::new(move |replica| replica.restore_backup(backup, address, unix_ms())))
-            .await
+    pub async fn restore(
+        &self,
+        backup: Backup,
+        address: SocketAddr,
+    ) -> Result<(), InitializeError> {
+        self.initialize_with(Box::new(move |replica| {
+            replica.restore_backup(backup, address, unix_ms())
+        }))
+        .await
     }
 
     /// Durably makes this scheduler, at `address`, the only voter of its cluster.
@@ -293,8 +303,8 @@ impl RaftHandle {
         let _ = self.inbox.send(Input::Transfer(to)).await;
     }
 
-    /// Returns the time in Unix milliseconds that this scheduler, as Raft leader, puts on commands. It is
-    /// never earlier than the latest timestamp in `state`.
+    /// Returns the time in Unix milliseconds that this scheduler, as Raft leader, puts on commands.
+    /// It is never earlier than the latest timestamp in `state`.
     pub fn now_ms(&self, state: &State) -> u64 {
         self.shared.now_ms(state)
     }
@@ -325,8 +335,8 @@ impl RaftHandle {
         self.shared.applied.subscribe()
     }
 
-    /// Takes the set of nodes whose assignments may have changed through the Raft log entries applied since
-    /// the last call.
+    /// Takes the set of nodes whose assignments may have changed through the Raft log entries
+    /// applied since the last call.
     pub fn take_affected(&self) -> AffectedNodes {
         std::mem::take(&mut *self.shared.affected.lock())
     }
@@ -339,7 +349,8 @@ impl RaftHandle {
     }
 }
 
-/// The result of serializing a Raft snapshot and writing it to a temporary file, on a background thread.
+/// The result of serializing a Raft snapshot and writing it to a temporary file, on a background
+/// thread.
 type SnapshotWriteResult = Result<(EncodedSnapshot, StagedSnapshot), HostError>;
 
 struct Host {
@@ -352,8 +363,8 @@ struct Host {
     reads: HashMap<Ticket, Vec<Reader>>,
     /// Callers that wait for this scheduler's first snapshot to be persisted.
     initialize_waiters: Vec<oneshot::Sender<Result<(), StartError>>>,
-    /// The ID of the last other cluster whose Raft messages caused a warning, so that the warning isn't
-    /// repeated.
+    /// The ID of the last other cluster whose Raft messages caused a warning, so that the warning
+    /// isn't repeated.
     other_cluster: Option<ClusterId>,
 }
 
@@ -366,8 +377,8 @@ impl Host {
         tick: Duration,
     ) -> Result<(), HostError> {
         let mut clock = tokio::time::interval(tick);
-        // Don't catch up on missed ticks: a local stall says nothing about the peers and must not trigger an
-        // election.
+        // Don't catch up on missed ticks: a local stall says nothing about the peers and must not
+        // trigger an election.
         clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut batch = Vec::with_capacity(INPUT_BATCH_MAX);
         let mut has_more = false;
@@ -381,8 +392,8 @@ impl Host {
                 Some(written) = drafted.recv() => self.finish_snapshot(written)?,
                 Some(event) = links.recv() => report_link_event(&mut self.shared.replica.lock(), event),
                 _ = clock.tick() => self.shared.replica.lock().tick(),
-                // Yield between turns to process ticks and peer messages. Otherwise followers would miss a
-                // busy leader's heartbeats.
+                // Yield between turns to process ticks and peer messages. Otherwise followers would
+                // miss a busy leader's heartbeats.
                 () = yield_now(), if has_more => {}
             }
             let effects = self.process_ready()?;
@@ -431,7 +442,9 @@ impl Host {
     fn step(&mut self, replica: &mut RaftReplica, message: &[u8]) {
         match replica.step(message) {
             Ok(()) => {}
-            Err(error @ StepError::OtherCluster { theirs, .. }) if self.other_cluster != Some(theirs) => {
+            Err(error @ StepError::OtherCluster { theirs, .. })
+                if self.other_cluster != Some(theirs) =>
+            {
                 self.other_cluster = Some(theirs);
                 tracing::warn!("{error}; unless it is being added, see docs/recovery.md");
             }
@@ -469,20 +482,25 @@ impl Host {
         Ok(Some(effects))
     }
 
-    /// Writes a Raft snapshot on a separate thread, so that log appends and heartbeats continue meanwhile.
+    /// Writes a Raft snapshot on a separate thread, so that log appends and heartbeats continue
+    /// meanwhile.
     fn spawn_snapshot_write(&self, draft: SnapshotDraft) -> Result<(), HostError> {
         let directory = self.log.directory().to_owned();
         let drafts = self.drafts.clone();
         let write = move || {
             let written = || {
                 let finished = draft.finish().map_err(FatalError::from)?;
-                let staged = StagedSnapshot::write(&directory, &finished.bytes).map_err(LogError::from)?;
+                let staged =
+                    StagedSnapshot::write(&directory, &finished.bytes).map_err(LogError::from)?;
                 Ok((finished, staged))
             };
             // Drop the snapshot if the host has stopped.
             let _ = drafts.blocking_send(written());
         };
-        std::thread::Builder::new().name("snapshot".into()).spawn(write).map_err(HostError::Start)?;
+        std::thread::Builder::new()
+            .name("snapshot".into())
+            .spawn(write)
+            .map_err(HostError::Start)?;
         Ok(())
     }
 
@@ -521,8 +539,12 @@ impl Host {
             let is_leader = replica.is_active_leader();
             (RaftStatus { leader, is_leader, term: replica.term() }, replica.state().applied())
         };
-        self.shared.applied.send_if_modified(|published| std::mem::replace(published, applied) != applied);
-        self.shared.status.send_if_modified(|published| std::mem::replace(published, status) != status);
+        self.shared
+            .applied
+            .send_if_modified(|published| std::mem::replace(published, applied) != applied);
+        self.shared
+            .status
+            .send_if_modified(|published| std::mem::replace(published, status) != status);
     }
 }
 

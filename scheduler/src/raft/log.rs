@@ -7,17 +7,19 @@
 //! DIR/quarantine       why this log must not be used; only an operator removes it
 //! ```
 //!
-//! Compaction persists the new snapshot, atomically replaces `raft.log` with one that references that
-//! snapshot, and then deletes the old snapshot. A crash in between leaves an extra file, which the next open
-//! removes.
+//! Compaction persists the new snapshot, atomically replaces `raft.log` with one that references
+//! that snapshot, and then deletes the old snapshot. A crash in between leaves an extra file, which
+//! the next open removes.
 
-use super::snapshot_file::{self, StagedSnapshot};
-use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
-use dray_scheduler_core::consensus::{LogEntry, Persist, Recovered};
-use prost::Message;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use dray_scheduler_core::consensus::{LogEntry, Persist, Recovered};
+use prost::Message;
+
+use super::snapshot_file::{self, StagedSnapshot};
+use super::wal::{OpenedWal, Wal, WalError, io_error, sync_directory_of};
 
 const QUARANTINE_FILE: &str = "quarantine";
 
@@ -45,20 +47,23 @@ struct LogContents {
     entries: Vec<LogEntry>,
 }
 
-/// An error opening or writing the Raft log. Always fatal, because data already acknowledged to peers may not
-/// be on disk.
+/// An error opening or writing the Raft log. Always fatal, because data already acknowledged to
+/// peers may not be on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// An error in the write-ahead log file or a Raft snapshot file.
     #[error(transparent)]
     Wal(#[from] WalError),
     /// Another scheduler process holds the lock on the data directory.
-    #[error("{path} is in use by another process; stop the other scheduler, or choose another data_dir")]
-    InUse { path: PathBuf },
-    /// A Raft snapshot exists without `raft.log`: the data directory was partly deleted or incompletely
-    /// copied.
     #[error(
-        "the Raft log {path} is missing, although its snapshot {snapshot} exists. Nothing was changed; see docs/recovery.md"
+        "{path} is in use by another process; stop the other scheduler, or choose another data_dir"
+    )]
+    InUse { path: PathBuf },
+    /// A Raft snapshot exists without `raft.log`: the data directory was partly deleted or
+    /// incompletely copied.
+    #[error(
+        "the Raft log {path} is missing, although its snapshot {snapshot} exists. Nothing was \
+         changed; see docs/recovery.md"
     )]
     Incomplete {
         /// Path of the missing WAL file.
@@ -67,16 +72,19 @@ pub enum LogError {
     },
     /// An earlier scheduler process found that this Raft log can't be trusted.
     #[error(
-        "this scheduler is quarantined ({path}): {reason}. Containers keep running; see docs/recovery.md"
+        "this scheduler is quarantined ({path}): {reason}. Containers keep running; see \
+         docs/recovery.md"
     )]
     Quarantined {
         /// Path of the quarantine marker file, which contains the reason.
         path: PathBuf,
         reason: String,
     },
-    /// A record in the write-ahead log has a valid checksum but invalid contents, due to a bug or a different
-    /// release.
-    #[error("failed to replay record {record} of the Raft log {path}: {problem}; see docs/recovery.md")]
+    /// A record in the write-ahead log has a valid checksum but invalid contents, due to a bug or a
+    /// different release.
+    #[error(
+        "failed to replay record {record} of the Raft log {path}: {problem}; see docs/recovery.md"
+    )]
     InvalidRecord {
         path: PathBuf,
         /// Zero-based position of the record in the WAL.
@@ -88,7 +96,8 @@ pub enum LogError {
 /// One atomic write to the Raft write-ahead log (WAL).
 #[derive(Clone, PartialEq, prost::Message)]
 struct WalRecord {
-    /// The Raft snapshot file's sequence number, or zero. Only set in the write-ahead log's first record.
+    /// The Raft snapshot file's sequence number, or zero. Only set in the write-ahead log's first
+    /// record.
     #[prost(uint64, tag = "1")]
     snapshot: u64,
     #[prost(bytes = "vec", optional, tag = "2")]
@@ -107,7 +116,8 @@ struct EntryRecord {
 }
 
 impl RaftLog {
-    /// Opens the Raft log in an existing directory and recovers its contents, which are empty on first start.
+    /// Opens the Raft log in an existing directory and recovers its contents, which are empty on
+    /// first start.
     ///
     /// # Errors
     /// Fails if the directory is locked, quarantined, incomplete or corrupt.
@@ -115,20 +125,25 @@ impl RaftLog {
         let lock = lock(directory)?;
         check_quarantine(directory)?;
         let path = directory.join("raft.log");
-        let (wal, contents) = if path.try_exists().map_err(|cause| io_error("stat", &path, cause))? {
-            let OpenedWal { wal, payloads, torn } = Wal::open(&path)?;
-            if torn {
-                tracing::warn!(path = %path.display(), "truncated a torn write at the end of the Raft log");
-            }
-            (wal, replay(&path, &payloads)?)
-        } else if let Some(snapshot) =
-            snapshot_file::list(directory)?.into_iter().find(|one| one.extension().is_none())
-        {
-            return Err(LogError::Incomplete { path, snapshot });
-        } else {
-            (Wal::create(&path, &encode(0, None, Vec::new()))?, LogContents::default())
-        };
-        let snapshot = (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
+        let (wal, contents) =
+            if path.try_exists().map_err(|cause| io_error("stat", &path, cause))? {
+                let OpenedWal { wal, payloads, torn } = Wal::open(&path)?;
+                if torn {
+                    tracing::warn!(
+                        path = %path.display(),
+                        "truncated a torn write at the end of the Raft log"
+                    );
+                }
+                (wal, replay(&path, &payloads)?)
+            } else if let Some(snapshot) =
+                snapshot_file::list(directory)?.into_iter().find(|one| one.extension().is_none())
+            {
+                return Err(LogError::Incomplete { path, snapshot });
+            } else {
+                (Wal::create(&path, &encode(0, None, Vec::new()))?, LogContents::default())
+            };
+        let snapshot =
+            (contents.snapshot > 0).then(|| snapshot_file::read(directory, contents.snapshot));
         let recovered = Recovered {
             snapshot: snapshot.transpose()?,
             entries: contents.entries.into_iter().map(|entry| entry.bytes).collect(),
@@ -148,19 +163,20 @@ impl RaftLog {
         Ok((log, recovered))
     }
 
-    /// Returns the scheduler's data directory, where temporary Raft snapshot files are also written.
+    /// Returns the scheduler's data directory, where temporary Raft snapshot files are also
+    /// written.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
 
-    /// Registers a Raft snapshot that is already in a temporary file, so that saving the same snapshot later
-    /// needs only a rename.
+    /// Registers a Raft snapshot that is already in a temporary file, so that saving the same
+    /// snapshot later needs only a rename.
     pub fn set_staged(&mut self, staged: StagedSnapshot) {
         self.staged = Some(staged);
     }
 
-    /// Atomically writes changes to the Raft log entries, hard state and snapshot. They are durable when this
-    /// returns.
+    /// Atomically writes changes to the Raft log entries, hard state and snapshot. They are durable
+    /// when this returns.
     ///
     /// # Errors
     /// After an error, the changes may or may not be on disk.
@@ -214,7 +230,8 @@ pub fn quarantine(directory: &Path, reason: String) -> LogError {
 }
 
 fn encode(snapshot: u64, hard_state: Option<Vec<u8>>, entries: Vec<LogEntry>) -> Vec<u8> {
-    let entries = entries.into_iter().map(|LogEntry { index, bytes }| EntryRecord { index, bytes }).collect();
+    let entries =
+        entries.into_iter().map(|LogEntry { index, bytes }| EntryRecord { index, bytes }).collect();
     let mut bytes = WalRecord { snapshot, hard_state, entries }.encode_to_vec();
     if bytes.is_empty() {
         // A WAL frame must not be empty, so encode field 1 explicitly with its default value.
@@ -243,10 +260,12 @@ fn check_quarantine(directory: &Path) -> Result<(), LogError> {
 }
 
 fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
-    let bad = |record, problem: String| LogError::InvalidRecord { path: path.into(), record, problem };
+    let bad =
+        |record, problem: String| LogError::InvalidRecord { path: path.into(), record, problem };
     let mut kept = LogContents::default();
     for (number, payload) in payloads.iter().enumerate() {
-        let record = WalRecord::decode(payload.as_slice()).map_err(|e| bad(number, e.to_string()))?;
+        let record =
+            WalRecord::decode(payload.as_slice()).map_err(|e| bad(number, e.to_string()))?;
         if number == 0 {
             kept.snapshot = record.snapshot;
         }
@@ -257,7 +276,10 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
         let entries = record.entries.into_iter();
         kept.extend(entries.map(|e| LogEntry { index: e.index, bytes: e.bytes }).collect());
         if let Some((before, after)) = gap(&kept.entries, added) {
-            return Err(bad(number, format!("the log has a gap: entry {after} follows entry {before}")));
+            return Err(bad(
+                number,
+                format!("the log has a gap: entry {after} follows entry {before}"),
+            ));
         }
     }
     if payloads.is_empty() {
@@ -269,7 +291,9 @@ fn replay(path: &Path, payloads: &[Vec<u8>]) -> Result<LogContents, LogError> {
 /// Finds a gap before one of the last `added` entries.
 fn gap(entries: &[LogEntry], added: usize) -> Option<(u64, u64)> {
     let tail = &entries[entries.len().saturating_sub(added + 1)..];
-    tail.array_windows().map(|[a, b]| (a.index, b.index)).find(|(before, after)| before + 1 != *after)
+    tail.array_windows()
+        .map(|[a, b]| (a.index, b.index))
+        .find(|(before, after)| before + 1 != *after)
 }
 
 #[cfg(test)]
@@ -306,7 +330,11 @@ mod tests {
     fn reopen_recovers_entries_and_hard_state() {
         let directory = tempfile::tempdir().unwrap();
         let (log, nothing) = RaftLog::open(directory.path()).unwrap();
-        assert!(nothing.snapshot.is_none() && nothing.entries.is_empty() && nothing.hard_state.is_none());
+        assert!(
+            nothing.snapshot.is_none()
+                && nothing.entries.is_empty()
+                && nothing.hard_state.is_none()
+        );
         let (mut log, _) = reopened(log, directory.path());
         log.save(append(entries(2..=4, 1), None)).unwrap();
         log.save(append(entries([3], 2), Some(b"vote"))).unwrap();
@@ -354,7 +382,9 @@ mod tests {
         drop(log);
         std::fs::rename(path("snapshot-1"), path("snapshot-2")).unwrap();
         let error = RaftLog::open(directory.path()).unwrap_err();
-        assert!(matches!(error, LogError::Wal(WalError::Io { path, .. }) if path.ends_with("snapshot-1")));
+        assert!(
+            matches!(error, LogError::Wal(WalError::Io { path, .. }) if path.ends_with("snapshot-1"))
+        );
         std::fs::remove_file(path("raft.log")).unwrap();
         assert!(matches!(RaftLog::open(directory.path()), Err(LogError::Incomplete { .. })));
         assert!(path("snapshot-2").exists() && !path("raft.log").exists());

@@ -1,15 +1,17 @@
 //! The addresses of the other schedulers, and gRPC channels to them.
 //!
-//! The Raft log has every member's address, but changing it takes a quorum, and a lagging scheduler doesn't know the
-//! newest members. So schedulers also announce their addresses to each other, and an announcement takes precedence.
+//! The Raft log has every member's address, but changing it takes a quorum, and a lagging scheduler
+//! doesn't know the newest members. So schedulers also announce their addresses to each other, and
+//! an announcement takes precedence.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use dray_pki::connect::{ChannelError, ExpectedPeer};
 use dray_pki::tls::{Credentials, Peer};
 use dray_scheduler_core::membership::Members;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Arc;
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
 
@@ -84,7 +86,11 @@ impl Peers {
     ///
     /// # Errors
     /// Fails if this scheduler's certificates are malformed.
-    pub fn connect(&self, address: SocketAddr, expected: ExpectedPeer) -> Result<Channel, ChannelError> {
+    pub fn connect(
+        &self,
+        address: SocketAddr,
+        expected: ExpectedPeer,
+    ) -> Result<Channel, ChannelError> {
         let _entered = self.runtime.enter();
         self.credentials.channel_to(&address.to_string(), expected)
     }

@@ -1,13 +1,15 @@
-//! A ring buffer of recent cluster state changes, so that an API watch can resume from a Raft log index.
+//! A ring buffer of recent cluster state changes, so that an API watch can resume from a Raft log
+//! index.
+
+use std::collections::{BTreeSet, VecDeque};
 
 use dray_scheduler_core::Change;
-use std::collections::{BTreeSet, VecDeque};
 
 /// Maximum number of recent cluster state changes retained, so that API watches can resume.
 const RING_CAPACITY: usize = 100_000;
 
-/// A ring buffer of which API objects changed at which Raft log index, oldest first, so that watches can
-/// resume.
+/// A ring buffer of which API objects changed at which Raft log index, oldest first, so that
+/// watches can resume.
 #[derive(Debug, Default)]
 pub struct ChangeRing {
     /// Cluster state changes up to and including this Raft log index are no longer available.
@@ -19,7 +21,8 @@ pub struct ChangeRing {
 /// An API watch tried to resume from a Raft log index whose changes are no longer retained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "can't resume the watch: changes before index {floor} have been compacted; list again and watch from the returned index"
+    "can't resume the watch: changes before index {floor} have been compacted; list again and \
+     watch from the returned index"
 )]
 pub struct Compacted {
     /// The oldest Raft log index from which an API watch can resume.
@@ -55,7 +58,10 @@ impl ChangeRing {
 
     /// Returns the time of the last retained change up to `index`, or zero if there is none.
     pub fn clock_ms_at(&self, index: u64) -> u64 {
-        self.changes.range(..self.count_until(index)).next_back().map_or(0, |(_, clock_ms, _)| *clock_ms)
+        self.changes
+            .range(..self.count_until(index))
+            .next_back()
+            .map_or(0, |(_, clock_ms, _)| *clock_ms)
     }
 
     fn count_until(&self, index: u64) -> usize {

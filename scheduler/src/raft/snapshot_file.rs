@@ -1,10 +1,11 @@
 //! Raft snapshot files, each written atomically.
 
-use super::wal::{WalError, io_error, sync_directory_of};
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use super::wal::{WalError, io_error, sync_directory_of};
 
 const MAGIC: [u8; 8] = *b"DRAYSNP2";
 const PREFIX: &str = "snapshot-";
@@ -37,16 +38,18 @@ impl StagedSnapshot {
         Ok(StagedSnapshot { path, snapshot: snapshot.clone() })
     }
 
-    /// Whether this temporary Raft snapshot file was written from the very buffer `snapshot` (the same
-    /// `Arc`). Equal contents are not enough.
+    /// Whether this temporary Raft snapshot file was written from the very buffer `snapshot` (the
+    /// same `Arc`). Equal contents are not enough.
     pub fn is_of(&self, snapshot: &Arc<Vec<u8>>) -> bool {
         Arc::ptr_eq(&self.snapshot, snapshot)
     }
 
-    /// Durably renames the temporary Raft snapshot file to its final name with sequence number `number`.
+    /// Durably renames the temporary Raft snapshot file to its final name with sequence number
+    /// `number`.
     pub fn commit(self, directory: &Path, number: u64) -> Result<(), WalError> {
         let path = path_of(directory, number);
-        std::fs::rename(&self.path, &path).map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
+        std::fs::rename(&self.path, &path)
+            .map_err(|cause| io_error("rename a snapshot to", &path, cause))?;
         sync_directory_of(&path)
     }
 }
@@ -78,9 +81,14 @@ pub fn remove_others(directory: &Path, number: u64) -> Result<(), WalError> {
 
 /// Lists all Raft snapshot files, including temporary ones.
 pub fn list(directory: &Path) -> Result<Vec<PathBuf>, WalError> {
-    let list =
-        || std::fs::read_dir(directory)?.map(|item| Ok(item?.path())).collect::<std::io::Result<Vec<_>>>();
+    let list = || {
+        std::fs::read_dir(directory)?
+            .map(|item| Ok(item?.path()))
+            .collect::<std::io::Result<Vec<_>>>()
+    };
     let mut paths = list().map_err(|cause| io_error("list", directory, cause))?;
-    paths.retain(|path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX)));
+    paths.retain(|path| {
+        path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(PREFIX))
+    });
     Ok(paths)
 }

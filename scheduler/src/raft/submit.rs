@@ -1,7 +1,8 @@
 //! Submits this scheduler's writes and read barriers to the leader, in batches.
 //!
-//! One batch is in flight at a time, and whatever arrives meanwhile forms the next. So the busier a scheduler is, the
-//! more requests share one call, one round of Raft and one fsync. Nothing is retried here.
+//! One batch is in flight at a time, and whatever arrives meanwhile forms the next. So the busier a
+//! scheduler is, the more requests share one call, one round of Raft and one fsync. Nothing is
+//! retried here.
 
 use std::time::Duration;
 
@@ -27,9 +28,11 @@ pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const BATCH_BYTES: usize = 1 << 20;
 /// Further callers wait for room in the queue.
 const QUEUE_LEN: usize = 4096;
-/// How long a busy scheduler lets the next batch grow, like PostgreSQL's `commit_delay`. This is tokio's shortest sleep.
+/// How long a busy scheduler lets the next batch grow, like PostgreSQL's `commit_delay`. This is
+/// tokio's shortest sleep.
 const COMMIT_DELAY: Duration = Duration::from_millis(1);
-/// A scheduler is busy if a batch had this many writes, and took so long that the delay adds little to it.
+/// A scheduler is busy if a batch had this many writes, and took so long that the delay adds little
+/// to it.
 const BUSY_WRITES: usize = 2;
 const BUSY_DURATION: Duration = Duration::from_millis(4);
 
@@ -87,13 +90,16 @@ impl Submitter {
         }
     }
 
-    /// Returns a log index that covers all writes which were acknowledged before the call, or `None` if no leader
-    /// confirms one.
+    /// Returns a log index that covers all writes which were acknowledged before the call, or
+    /// `None` if no leader confirms one.
     pub async fn read_index(&self) -> Option<u64> {
         self.submit(Submission::Read).await
     }
 
-    async fn submit<T>(&self, submission: impl FnOnce(oneshot::Sender<T>) -> Submission) -> Option<T> {
+    async fn submit<T>(
+        &self,
+        submission: impl FnOnce(oneshot::Sender<T>) -> Submission,
+    ) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.queue.send(submission(reply)).await.ok()?;
         timeout(ATTEMPT_TIMEOUT, answer).await.ok()?.ok()
@@ -102,9 +108,11 @@ impl Submitter {
 
 /// Runs a batch on this scheduler, which should be the leader.
 pub async fn execute(raft: &RaftHandle, request: SubmitRequest) -> SubmitResponse {
-    let proposals = join_all(request.commands.iter().map(|command| propose_encoded(raft, command))).await;
+    let proposals =
+        join_all(request.commands.iter().map(|command| propose_encoded(raft, command))).await;
 
-    // These entries were appended after the readers had asked, so their commit confirms the leadership.
+    // These entries were appended after the readers had asked, so their commit confirms the
+    // leadership.
     let index = match proposals.iter().flatten().map(|applied| applied.index).max() {
         Some(index) => index,
         None => raft.read_index().await.unwrap_or_default(),
@@ -113,7 +121,10 @@ pub async fn execute(raft: &RaftHandle, request: SubmitRequest) -> SubmitRespons
     SubmitResponse { results: proposals.into_iter().map(command_result).collect(), index }
 }
 
-async fn propose_encoded(raft: &RaftHandle, command: &[u8]) -> Result<AppliedProposal, ProposeError> {
+async fn propose_encoded(
+    raft: &RaftHandle,
+    command: &[u8],
+) -> Result<AppliedProposal, ProposeError> {
     raft.propose(decode_command(command)?).await
 }
 
@@ -148,7 +159,8 @@ async fn send_batches(raft: RaftHandle, peers: Peers, mut submissions: mpsc::Rec
             Some(client.submit(request).await.ok()?.into_inner())
         };
 
-        // Cancel safe: the callers retry. A call to a dead leader must not hold up those to its successor.
+        // Cancel safe: the callers retry. A call to a dead leader must not hold up those to its
+        // successor.
         let response = tokio::select! {
             biased;
             response = timeout(ATTEMPT_TIMEOUT, call) => response.ok().flatten(),

@@ -4,24 +4,26 @@
 //! waiting --a frame--> connected --broken--> waiting (after a pause, the queue dropped)
 //! ```
 //!
-//! Raft retransmits lost messages, so frames are dropped when a queue is full or a link breaks. Both cases
-//! are reported, so that Raft probes the peer instead of streaming to it. The transport never blocks the
-//! caller and never inspects a frame.
+//! Raft retransmits lost messages, so frames are dropped when a queue is full or a link breaks.
+//! Both cases are reported, so that Raft probes the peer instead of streaming to it. The transport
+//! never blocks the caller and never inspects a frame.
 
-use super::peers::Peers;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use dray_model::limits::STATE_MESSAGE_BYTES_MAX;
 use dray_proto::internal::RaftFrame;
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_scheduler_core::consensus::Envelope;
-use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::peers::Peers;
+
 /// Maximum number of Raft messages queued per peer scheduler.
 const PEER_QUEUE_LEN: usize = 1024;
-/// Maximum number of Raft messages buffered in the gRPC stream to a peer. Kept small, because they are lost
-/// when the stream breaks.
+/// Maximum number of Raft messages buffered in the gRPC stream to a peer. Kept small, because they
+/// are lost when the stream breaks.
 const STREAM_BUFFER_LEN: usize = 64;
 /// Delay between attempts to connect to a peer scheduler.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -46,19 +48,21 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Creates a transport that reports dropped messages, and sent or lost Raft snapshots, to `events`.
+    /// Creates a transport that reports dropped messages, and sent or lost Raft snapshots, to
+    /// `events`.
     pub fn new(peers: Peers, events: mpsc::UnboundedSender<LinkEvent>) -> Transport {
         Transport { peers, events, queues: BTreeMap::new() }
     }
 
-    /// Queues a Raft message for its peer. If the message was dropped immediately, returns the failure to
-    /// report to Raft.
+    /// Queues a Raft message for its peer. If the message was dropped immediately, returns the
+    /// failure to report to Raft.
     pub fn send(&mut self, message: Envelope) -> Option<LinkEvent> {
         let to = message.to;
         let is_snapshot = message.snapshot;
         let queue = self.queues.entry(to).or_insert_with(|| {
             let (queue, frames) = mpsc::channel(PEER_QUEUE_LEN);
-            let link = Link { id: to, peers: self.peers.clone(), frames, events: self.events.clone() };
+            let link =
+                Link { id: to, peers: self.peers.clone(), frames, events: self.events.clone() };
             self.peers.runtime().spawn(link.run());
             queue
         });
@@ -91,8 +95,10 @@ impl Link {
     async fn stream(&mut self, first: Envelope) {
         let Some(channel) = self.peers.channel(self.id) else { return self.drop_frame(&first) };
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER_LEN);
-        let mut client = RaftServiceClient::new(channel).max_encoding_message_size(STATE_MESSAGE_BYTES_MAX);
-        let mut call = tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
+        let mut client =
+            RaftServiceClient::new(channel).max_encoding_message_size(STATE_MESSAGE_BYTES_MAX);
+        let mut call =
+            tokio::spawn(async move { client.send(ReceiverStream::new(receiver)).await });
         let mut next = Some(first);
         while let Some(frame) = next.take() {
             if !self.forward(frame, &sender).await {

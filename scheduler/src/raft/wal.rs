@@ -5,12 +5,12 @@
 //! frame = sequence (8) length (4) crc32 (4) payload     integers are little endian
 //! ```
 //!
-//! [`Wal::append`] returns only after its frame is on disk, so a torn write can affect only the last frame. A
-//! corrupt frame followed by an intact one means that the disk lost acknowledged data, and [`Wal::open`]
-//! fails.
+//! [`Wal::append`] returns only after its frame is on disk, so a torn write can affect only the
+//! last frame. A corrupt frame followed by an intact one means that the disk lost acknowledged
+//! data, and [`Wal::open`] fails.
 //!
-//! Space ahead of the frames is preallocated with zeros, so that a sync doesn't also have to write file
-//! system metadata.
+//! Space ahead of the frames is preallocated with zeros, so that a sync doesn't also have to write
+//! file system metadata.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 
 const MAGIC: [u8; 8] = *b"DRAYWAL2";
 const HEADER_BYTES: usize = 16;
-/// Number of bytes by which the write-ahead log file is preallocated at a time. Small in tests, which create
-/// many files.
+/// Number of bytes by which the write-ahead log file is preallocated at a time. Small in tests,
+/// which create many files.
 const PREALLOCATE_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
 /// An open write-ahead log file.
@@ -50,8 +50,8 @@ pub enum WalError {
     },
     /// The write-ahead log file doesn't start with the expected magic number.
     #[error(
-        "{path} has the unsupported format {found:?} (expected {:?}); run the release that wrote it, or choose another \
-        data_dir. Nothing was changed",
+        "{path} has the unsupported format {found:?} (expected {:?}); run the release that wrote \
+         it, or choose another data_dir. Nothing was changed",
         String::from_utf8_lossy(&MAGIC)
     )]
     UnsupportedFormat {
@@ -59,11 +59,12 @@ pub enum WalError {
         /// The write-ahead log file's first bytes, where the magic number should be.
         found: String,
     },
-    /// A frame (checksummed record) of the write-ahead log is corrupt and isn't the last one, so acknowledged
-    /// writes are lost.
+    /// A frame (checksummed record) of the write-ahead log is corrupt and isn't the last one, so
+    /// acknowledged writes are lost.
     #[error(
-        "{path} is corrupt at byte {offset}: frame {sequence} fails its checksum although later frames are \
-        intact, so acknowledged writes are lost; restore the file from a backup, or replace this scheduler"
+        "{path} is corrupt at byte {offset}: frame {sequence} fails its checksum although later \
+         frames are intact, so acknowledged writes are lost; restore the file from a backup, or \
+         replace this scheduler"
     )]
     Corrupt {
         path: PathBuf,
@@ -73,7 +74,9 @@ pub enum WalError {
         sequence: u64,
     },
     /// A Raft snapshot file is corrupt.
-    #[error("{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler")]
+    #[error(
+        "{path} is corrupt: {problem}; restore the file from a backup, or replace this scheduler"
+    )]
     CorruptSnapshot {
         path: PathBuf,
         /// The integrity check that the Raft snapshot file failed, such as "checksum mismatch".
@@ -95,15 +98,18 @@ pub struct OpenedWal {
 }
 
 impl Wal {
-    /// Atomically creates or replaces the write-ahead log at `path`, with `first` as its only record.
+    /// Atomically creates or replaces the write-ahead log at `path`, with `first` as its only
+    /// record.
     pub fn create(path: &Path, first: &[u8]) -> Result<Wal, WalError> {
         let new = path.with_extension("new");
         let open = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new);
         let file = open.map_err(|cause| io_error("create", &new, cause))?;
-        let mut wal = Wal { file, path: new.clone(), end: 0, allocated: 0, sequence: 0, buffer: Vec::new() };
+        let mut wal =
+            Wal { file, path: new.clone(), end: 0, allocated: 0, sequence: 0, buffer: Vec::new() };
         wal.write(&MAGIC)?;
         wal.append(first)?;
-        std::fs::rename(&new, path).map_err(|cause| io_error("rename the new WAL to", path, cause))?;
+        std::fs::rename(&new, path)
+            .map_err(|cause| io_error("rename the new WAL to", path, cause))?;
         sync_directory_of(path)?;
         wal.path = path.into();
         Ok(wal)
@@ -116,7 +122,8 @@ impl Wal {
     pub fn open(path: &Path) -> Result<OpenedWal, WalError> {
         let bytes = std::fs::read(path).map_err(|cause| io_error("read", path, cause))?;
         if bytes.get(..MAGIC.len()) != Some(&MAGIC) {
-            let found = String::from_utf8_lossy(&bytes[..bytes.len().min(MAGIC.len())]).into_owned();
+            let found =
+                String::from_utf8_lossy(&bytes[..bytes.len().min(MAGIC.len())]).into_owned();
             return Err(WalError::UnsupportedFormat { path: path.into(), found });
         }
         let scan = scan(&bytes);
@@ -143,8 +150,8 @@ impl Wal {
     /// Appends one frame (checksummed record) to the write-ahead log and syncs it to disk.
     ///
     /// # Errors
-    /// After an error the frame may or may not be on disk, and the caller must stop. A failed fsync must not
-    /// be retried, because the kernel may have dropped the dirty pages.
+    /// After an error the frame may or may not be on disk, and the caller must stop. A failed fsync
+    /// must not be retried, because the kernel may have dropped the dirty pages.
     pub fn append(&mut self, payload: &[u8]) -> Result<(), WalError> {
         let mut frame = std::mem::take(&mut self.buffer);
         frame.clear();
@@ -172,7 +179,9 @@ impl Wal {
 
     fn preallocate(&mut self, length: usize) -> Result<(), WalError> {
         let filled = self.file.write_all_at(&vec![0; length], self.allocated);
-        filled.and_then(|()| self.file.sync_all()).map_err(|cause| io_error("extend", &self.path, cause))?;
+        filled
+            .and_then(|()| self.file.sync_all())
+            .map_err(|cause| io_error("extend", &self.path, cause))?;
         self.allocated += length as u64;
         Ok(())
     }
@@ -206,8 +215,8 @@ struct Scan {
     end: usize,
     /// Sequence number that the write-ahead log's next record must have.
     sequence: u64,
-    /// Offset of the end of the write-ahead log's intact records, if anything but zeros follows them, which
-    /// means a torn write or corruption.
+    /// Offset of the end of the write-ahead log's intact records, if anything but zeros follows
+    /// them, which means a torn write or corruption.
     broken: Option<usize>,
 }
 
@@ -224,8 +233,8 @@ fn scan(bytes: &[u8]) -> Scan {
     scan
 }
 
-/// Returns whether `bytes` contains, at any offset, an intact write-ahead log record with a sequence number
-/// above `sequence`.
+/// Returns whether `bytes` contains, at any offset, an intact write-ahead log record with a
+/// sequence number above `sequence`.
 fn has_later_frame(bytes: &[u8], sequence: u64) -> bool {
     // No frame can start within the trailing zeros.
     let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
@@ -243,14 +252,15 @@ fn header(sequence: u64, payload: &[u8]) -> Option<[u8; HEADER_BYTES]> {
     Some(header)
 }
 
-/// Parses the write-ahead log frame (checksummed record) at the start of `bytes`, if it is intact. Empty
-/// frames are invalid, so preallocated zeros never parse as a frame.
+/// Parses the write-ahead log frame (checksummed record) at the start of `bytes`, if it is intact.
+/// Empty frames are invalid, so preallocated zeros never parse as a frame.
 fn frame(bytes: &[u8]) -> Option<(u64, &[u8])> {
     let (sequence, rest) = bytes.split_first_chunk::<8>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
     let (crc, rest) = rest.split_first_chunk::<4>()?;
     let payload = rest.get(..u32::from_le_bytes(*length) as usize)?;
-    let intact = !payload.is_empty() && checksum(sequence, length, payload) == u32::from_le_bytes(*crc);
+    let intact =
+        !payload.is_empty() && checksum(sequence, length, payload) == u32::from_le_bytes(*crc);
     intact.then(|| (u64::from_le_bytes(*sequence), payload))
 }
 

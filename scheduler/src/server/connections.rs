@@ -1,18 +1,18 @@
 //! Serves HTTP/2 and HTTP/1.1 on accepted connections, and tells each request who sent it.
 
-use super::drain;
-use axum::Router;
-use axum::http::{HeaderValue, Version, header};
-use dray_pki::tls::{Peer, PeerCertificate};
-use futures::TryFutureExt;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+
+use axum::Router;
+use axum::http::{HeaderValue, Version, header};
+use dray_pki::tls::{Peer, PeerCertificate};
+use futures::TryFutureExt;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::AbortHandle;
@@ -21,24 +21,28 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt;
 
+use super::drain;
+
 /// Maximum number of concurrent RPCs per connection, including streaming RPCs.
 const STREAMS_MAX: u32 = 1024;
-/// HTTP/2 keepalive interval and timeout. An unresponsive peer is disconnected after twice this time.
+/// HTTP/2 keepalive interval and timeout. An unresponsive peer is disconnected after twice this
+/// time.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Timeout for the headers of an HTTP/1.1 request.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of anonymous connections, which have presented neither a certificate nor a valid token. A new one
-/// evicts the oldest, so that idle clients can't lock health checks out.
+/// Maximum number of anonymous connections, which have presented neither a certificate nor a valid
+/// token. A new one evicts the oldest, so that idle clients can't lock health checks out.
 const ANONYMOUS_MAX: usize = 256;
-/// How long a connection may stay anonymous. In the second half, a response ends it, so that a busy client isn't cut off in
-/// the middle of a request.
+/// How long a connection may stay anonymous. In the second half, a response ends it, so that a busy
+/// client isn't cut off in the middle of a request.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(10);
-/// An anonymous connection ends after this many responses, which stay in memory if the client doesn't read them. After
-/// half as many, the client is asked to reconnect.
+/// An anonymous connection ends after this many responses, which stay in memory if the client
+/// doesn't read them. After half as many, the client is asked to reconnect.
 const ANONYMOUS_RESPONSES_MAX: usize = 64;
 /// Maximum size of the headers of an HTTP/1.1 request.
 const HEADERS_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of concurrent gRPC health checks and joins per connection. No other call of an anonymous client is read.
+/// Maximum number of concurrent gRPC health checks and joins per connection. No other call of an
+/// anonymous client is read.
 const OPEN_CALLS_MAX: usize = 4;
 
 /// The connections of one listener.
@@ -73,8 +77,9 @@ impl Origin {
 
     pub(super) fn tls(address: SocketAddr, peer: PeerCertificate) -> Origin {
         // A user's certificate may have been revoked.
-        let is_daemon =
-            peer.as_ref().is_ok_and(|client| matches!(client.peer, Peer::Scheduler(_) | Peer::Node(_)));
+        let is_daemon = peer
+            .as_ref()
+            .is_ok_and(|client| matches!(client.peer, Peer::Scheduler(_) | Peer::Node(_)));
         Origin { is_trusted: is_daemon.into(), tls: Some((address, peer)), ..Origin::socket() }
     }
 
@@ -95,7 +100,8 @@ impl Origin {
         self.open_calls.try_acquire().ok()
     }
 
-    /// Counts a response to an anonymous client. Returns whether the connection should take no more requests.
+    /// Counts a response to an anonymous client. Returns whether the connection should take no more
+    /// requests.
     fn count_anonymous_response(&self) -> bool {
         let responses = self.anonymous_responses.fetch_add(1, Ordering::Relaxed);
         if responses >= ANONYMOUS_RESPONSES_MAX {
@@ -140,7 +146,9 @@ impl Connections {
         let watched = origin.clone();
         let task = self.tasks.spawn(async move {
             let mut serving = pin!(watched.abort.run_until_cancelled(serving));
-            if timeout(ANONYMOUS_LIFETIME, serving.as_mut()).await.is_err() && !watched.is_anonymous() {
+            if timeout(ANONYMOUS_LIFETIME, serving.as_mut()).await.is_err()
+                && !watched.is_anonymous()
+            {
                 serving.await;
             }
         });
@@ -175,28 +183,32 @@ async fn run(
         .initial_connection_window_size(16 << 20);
     let opened = Instant::now();
     let end = stop.clone();
-    let service = hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        if let Some(peer) = origin.peer() {
-            request.extensions_mut().insert(peer.clone());
-        }
-        request.extensions_mut().insert(origin.clone());
-        let origin = origin.clone();
-        let end = end.clone();
-        let version = request.version();
-        router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
-            if origin.is_anonymous()
-                && (origin.count_anonymous_response() || opened.elapsed() > ANONYMOUS_LIFETIME / 2)
-            {
-                match version {
-                    Version::HTTP_2 => end.cancel(),
-                    _ => drop(
-                        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close")),
-                    ),
-                }
+    let service =
+        hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+            if let Some(peer) = origin.peer() {
+                request.extensions_mut().insert(peer.clone());
             }
-            response
-        })
-    });
+            request.extensions_mut().insert(origin.clone());
+            let origin = origin.clone();
+            let end = end.clone();
+            let version = request.version();
+            router.clone().oneshot(drain::on_drop(request)).map_ok(move |mut response| {
+                if origin.is_anonymous()
+                    && (origin.count_anonymous_response()
+                        || opened.elapsed() > ANONYMOUS_LIFETIME / 2)
+                {
+                    match version {
+                        Version::HTTP_2 => end.cancel(),
+                        _ => drop(
+                            response
+                                .headers_mut()
+                                .insert(header::CONNECTION, HeaderValue::from_static("close")),
+                        ),
+                    }
+                }
+                response
+            })
+        });
     let mut connection = pin!(http.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let ended = match stop.run_until_cancelled(connection.as_mut()).await {
         Some(ended) => ended,
@@ -212,8 +224,9 @@ async fn run(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
 
     #[tokio::test]
     async fn idle_anonymous_clients_cannot_lock_out_a_health_check() {
@@ -224,7 +237,10 @@ mod tests {
             connections.serve(
                 server,
                 router.clone(),
-                Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate)),
+                Origin::tls(
+                    ([127, 0, 0, 1], 1).into(),
+                    Err(dray_pki::tls::PeerError::NoCertificate),
+                ),
             );
             client
         };
@@ -241,7 +257,8 @@ mod tests {
     #[tokio::test]
     async fn busy_anonymous_client_is_told_to_reconnect_before_it_is_cut_off() {
         let (mut client, server) = tokio::io::duplex(4096);
-        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate));
+        let origin =
+            Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate));
         Connections::new(CancellationToken::new()).serve(
             server,
             Router::new().fallback(async || "ok"),
@@ -262,7 +279,8 @@ mod tests {
     #[tokio::test]
     async fn busy_anonymous_http2_connection_is_shut_down_gracefully() {
         let (client, server) = tokio::io::duplex(4096);
-        let origin = Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate));
+        let origin =
+            Origin::tls(([127, 0, 0, 1], 1).into(), Err(dray_pki::tls::PeerError::NoCertificate));
         tokio::spawn(run(
             server,
             Router::new().fallback(async || ()),
@@ -270,9 +288,12 @@ mod tests {
             CancellationToken::new(),
         ));
         let (mut sender, connection) =
-            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client)).await.unwrap();
+            hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(client))
+                .await
+                .unwrap();
         tokio::spawn(connection);
-        let request = || hyper::Request::get("http://dray/healthz").body(axum::body::Body::empty()).unwrap();
+        let request =
+            || hyper::Request::get("http://dray/healthz").body(axum::body::Body::empty()).unwrap();
         sender.send_request(request()).await.unwrap();
         let ended = timeout(6 * ANONYMOUS_LIFETIME, async {
             while sender.send_request(request()).await.is_ok() {

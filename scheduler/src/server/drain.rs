@@ -1,16 +1,17 @@
 //! Reads the rest of an HTTP/1.1 request that was answered early, usually with an error.
 //!
-//! Otherwise hyper closes the connection with unread data. The kernel then resets it, and a client that is still
-//! sending never reads the response. HTTP/2 can end one stream without that.
+//! Otherwise hyper closes the connection with unread data. The kernel then resets it, and a client
+//! that is still sending never reads the response. HTTP/2 can end one stream without that.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::{Request, Version, header};
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::runtime::Handle;
 
 /// How much of a body is discarded, and for how long, before the connection is closed after all.
@@ -23,14 +24,16 @@ pub(super) fn on_drop(request: Request<Incoming>) -> Request<Body> {
         return request.map(Body::new);
     }
     let expect = request.headers().get(header::EXPECT);
-    let is_sending = !expect.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+    let is_sending =
+        !expect.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
     request.map(|body| Body::new(Draining { rest: Some(body), is_sending }))
 }
 
 struct Draining {
     /// `None` once the body has ended or failed.
     rest: Option<Incoming>,
-    /// False while the client waits for `100 Continue`, which hyper sends when the body is first read.
+    /// False while the client waits for `100 Continue`, which hyper sends when the body is first
+    /// read.
     is_sending: bool,
 }
 
@@ -81,11 +84,13 @@ async fn discard(mut body: Incoming) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::convert::Infallible;
+
     use hyper::server::conn::http1::Builder;
     use hyper_util::rt::TokioIo;
-    use std::convert::Infallible;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+
+    use super::*;
 
     /// Sends the head of a request to a server that refuses all requests unread.
     async fn post(length: usize, headers: &str) -> DuplexStream {
@@ -103,7 +108,10 @@ mod tests {
 
     async fn read_until_closed(mut client: DuplexStream) -> String {
         let mut text = String::new();
-        tokio::time::timeout(10 * DRAIN_TIMEOUT, client.read_to_string(&mut text)).await.unwrap().unwrap();
+        tokio::time::timeout(10 * DRAIN_TIMEOUT, client.read_to_string(&mut text))
+            .await
+            .unwrap()
+            .unwrap();
         text
     }
 

@@ -1,21 +1,15 @@
-//! Admits users' requests, over gRPC and REST alike, before their bodies are read, and ends them on revocation.
+//! Admits users' requests, over gRPC and REST alike, before their bodies are read, and ends them on
+//! revocation.
 //!
 //! ```text
 //! request -> admit -> REST gateway -> supervise -> handler, which checks the namespaces
 //! ```
 
-use super::connections::Origin;
-use crate::access::audit::{AuditLog, Entry, Quota};
-use crate::access::auth::denied;
-use crate::access::auth::user::Credential;
-use crate::access::caller::{Caller, Claim};
-use crate::access::share::{
-    CALL_COST, FILE_CALL_COST, MIB_COST, REST_MIB_COST, Share, Shares, cost_of_bytes,
-};
-use crate::api::REQUEST_BYTES_MAX;
-use crate::cluster::Cluster;
-use crate::metrics;
-use crate::raft::error::ReadError;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -30,15 +24,25 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, TryStreamExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body as HttpBody, Frame};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 use tokio::time::{timeout, timeout_at};
 use tonic::{Code, Status};
 
-/// How long a request that is about to be refused waits for this scheduler to catch up with the leader.
+use super::connections::Origin;
+use crate::access::audit::{AuditLog, Entry, Quota};
+use crate::access::auth::denied;
+use crate::access::auth::user::Credential;
+use crate::access::caller::{Caller, Claim};
+use crate::access::share::{
+    CALL_COST, FILE_CALL_COST, MIB_COST, REST_MIB_COST, Share, Shares, cost_of_bytes,
+};
+use crate::api::REQUEST_BYTES_MAX;
+use crate::cluster::Cluster;
+use crate::metrics;
+use crate::raft::error::ReadError;
+
+/// How long a request that is about to be refused waits for this scheduler to catch up with the
+/// leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of requests that wait for that. Anybody can send them.
 const CATCH_UPS_MAX: usize = 16;
@@ -61,7 +65,8 @@ pub(super) struct Gate {
     rejections: Arc<Semaphore>,
 }
 
-/// Adds the [`Caller`] to a user's request, or refuses it. Internal services check their callers themselves.
+/// Adds the [`Caller`] to a user's request, or refuses it. Internal services check their callers
+/// themselves.
 pub(super) async fn admit(
     State(gate): State<Gate>,
     Extension(origin): Extension<Arc<Origin>>,
@@ -138,8 +143,14 @@ impl Gate {
         Ok(caller)
     }
 
-    /// Counts a call against its user's share. A tenant's request is read first, because its size is charged.
-    async fn charge(&self, caller: Caller, call: &str, request: &mut Request) -> Result<Caller, Status> {
+    /// Counts a call against its user's share. A tenant's request is read first, because its size
+    /// is charged.
+    async fn charge(
+        &self,
+        caller: Caller,
+        call: &str,
+        request: &mut Request,
+    ) -> Result<Caller, Status> {
         let is_tenant = caller.identity().spec.is_tenant();
         let mut share = self.shares.open(&caller.identity().name, is_tenant)?;
 
@@ -151,7 +162,8 @@ impl Gate {
         if is_tenant && dray_api::route::has_single_request(call) {
             let body = std::mem::take(request.body_mut());
             let read = timeout(BODY_TIMEOUT, read_body(body, &mut share)).await;
-            let bytes = read.map_err(|_| Status::deadline_exceeded("the request has stalled"))??;
+            let bytes =
+                read.map_err(|_| Status::deadline_exceeded("the request has stalled"))??;
 
             let mib_cost = if dray_rest::is_grpc(request) { MIB_COST } else { REST_MIB_COST };
             cost += cost_of_bytes(bytes.len() as u64, mib_cost);
@@ -193,7 +205,8 @@ impl Gate {
     }
 }
 
-/// Counts a tenant's call as open until its response has left this process, because a client can leave it unread.
+/// Counts a tenant's call as open until its response has left this process, because a client can
+/// leave it unread.
 fn keep_open_until_sent(response: Response, caller: Arc<Caller>) -> Response {
     if !caller.identity().spec.is_tenant() {
         return response;
@@ -241,10 +254,14 @@ fn requirement(request: &Request) -> Result<(&'static str, Right), Status> {
     let name = if dray_rest::is_grpc(request) {
         path.strip_prefix("/dray.v1.").map(|rest| rest.split_once('/').unwrap_or_default().1)
     } else {
-        dray_api::route::find(request.method().as_str(), path).ok().map(|(route, _)| route.call.name())
+        dray_api::route::find(request.method().as_str(), path)
+            .ok()
+            .map(|(route, _)| route.call.name())
     };
     match name {
-        Some(name) => access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call")),
+        Some(name) => {
+            access::find(name).ok_or_else(|| Status::unimplemented("the API has no such call"))
+        }
         None => Ok(("", Right::User)),
     }
 }
@@ -258,19 +275,23 @@ fn credential(headers: &HeaderMap, origin: &Origin) -> Result<Credential, Status
     match origin.peer().map(|client| client.as_ref().map(|certificate| &certificate.peer)) {
         None => Ok(Credential::Socket),
         Some(Ok(Peer::User(name))) => Ok(Credential::Certificate(name.clone())),
-        Some(Ok(daemon)) => Err(denied(format!("{daemon} is not a user, and may not call the API"))),
+        Some(Ok(daemon)) => {
+            Err(denied(format!("{daemon} is not a user, and may not call the API")))
+        }
         Some(Err(error)) => Err(Reason::Unauthenticated.status(error.to_string())),
     }
 }
 
-/// Runs a user's gRPC call until it ends, its deadline passes or the user loses access, and audits how it went.
+/// Runs a user's gRPC call until it ends, its deadline passes or the user loses access, and audits
+/// how it went.
 pub(super) async fn supervise(request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Arc<Caller>>().cloned() else {
         return next.run(request).await;
     };
     let started = Instant::now();
     let deadline = grpc_timeout(request.headers()).and_then(|limit| started.checked_add(limit));
-    // The request needs its own check, because the response isn't polled while the client doesn't read it.
+    // The request needs its own check, because the response isn't polled while the client doesn't
+    // read it.
     let request = request.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Request));
     // Cancel safe: handlers are cancelled whenever a client disconnects.
     let response = tokio::select! {
@@ -284,7 +305,9 @@ pub(super) async fn supervise(request: Request, next: Next) -> Response {
         return response;
     }
     match caller.audit(&[], "").await {
-        Ok(()) => response.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Response)),
+        Ok(()) => {
+            response.map(|body| Supervised::wrap(body, &caller, deadline, Direction::Response))
+        }
         Err(status) => status.into_http(),
     }
 }
@@ -334,7 +357,12 @@ struct Supervised {
 }
 
 impl Supervised {
-    fn wrap(body: Body, caller: &Arc<Caller>, deadline: Option<Instant>, direction: Direction) -> Body {
+    fn wrap(
+        body: Body,
+        caller: &Arc<Caller>,
+        deadline: Option<Instant>,
+        direction: Direction,
+    ) -> Body {
         let interrupted = Some(interruption(caller.clone(), deadline).boxed());
         Body::new(Supervised { body, caller: caller.clone(), direction, interrupted })
     }
@@ -360,10 +388,11 @@ impl HttpBody for Supervised {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = match self.interrupted.as_mut().map(|interrupted| interrupted.poll_unpin(context)) {
-            Some(Poll::Ready(status)) => Some(self.end(status)),
-            Some(Poll::Pending) | None => ready!(Pin::new(&mut self.body).poll_frame(context)),
-        };
+        let frame =
+            match self.interrupted.as_mut().map(|interrupted| interrupted.poll_unpin(context)) {
+                Some(Poll::Ready(status)) => Some(self.end(status)),
+                Some(Poll::Pending) | None => ready!(Pin::new(&mut self.body).poll_frame(context)),
+            };
         if self.direction == Direction::Response
             && let Some(Ok(frame)) = &frame
             && let Some(status) = frame.trailers_ref().and_then(failure)

@@ -1,4 +1,5 @@
-//! gRPC reflection. Its index of the descriptors takes megabytes, so it is built for the first client that asks.
+//! gRPC reflection. Its index of the descriptors takes megabytes, so it is built for the first
+//! client that asks.
 
 use std::sync::LazyLock;
 
@@ -28,7 +29,9 @@ async fn serve(request: Request) -> Response {
             let Ok(response) = services.clone().oneshot(request).await;
             response.map(Body::new)
         }
-        Err(error) => Status::internal(format!("failed to index the API's descriptors: {error}")).into_http(),
+        Err(error) => {
+            Status::internal(format!("failed to index the API's descriptors: {error}")).into_http()
+        }
     }
 }
 

@@ -1,10 +1,12 @@
-//! The metrics that a scheduler records while it works. All others are read from its state at each scrape.
+//! The metrics that a scheduler records while it works. All others are read from its state at each
+//! scrape.
+
+use std::time::Duration;
 
 use dray_telemetry::Scrape;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
-use std::time::Duration;
 use tonic::Code;
 
 const BUCKETS_S: [f64; 10] = [0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0];
@@ -49,7 +51,11 @@ impl Instruments {
             log_writes,
         );
         scrape.register("dray_api_requests", "API calls over gRPC and REST, by gRPC code", calls);
-        scrape.register("dray_api_request_duration_seconds", "Time until a call responds", call_durations);
+        scrape.register(
+            "dray_api_request_duration_seconds",
+            "Time until a call responds",
+            call_durations,
+        );
         scrape.register(
             "dray_planning_duration_seconds",
             "Time of one pass that places and replaces tasks",

@@ -1,6 +1,7 @@
 //! Tests of authentication, authorization and the API's transports.
 
-use crate::lab::{TEST_TIMEOUT, TestCluster, list, until, workload, workload_names};
+use std::os::unix::fs::PermissionsExt;
+
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
 use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject};
@@ -9,7 +10,6 @@ use dray_pki::tls::{Credentials, Peer};
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
 use internal::raft_service_client::RaftServiceClient;
-use std::os::unix::fs::PermissionsExt;
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::Code;
@@ -22,6 +22,8 @@ use tonic_health::pb::health_client::HealthClient;
 use tower::ServiceExt;
 use wire::workload_service_client::WorkloadServiceClient;
 
+use crate::lab::{TEST_TIMEOUT, TestCluster, list, until, workload, workload_names};
+
 pub(crate) const JSON: &str = "application/json";
 
 /// Sends an HTTP/2 request without a body.
@@ -31,7 +33,8 @@ pub(crate) async fn send(
     path: &str,
     content_type: &str,
 ) -> Result<http::Response<Body>, transport::Error> {
-    let request = http::Request::builder().method(verb).uri(path).header("content-type", content_type);
+    let request =
+        http::Request::builder().method(verb).uri(path).header("content-type", content_type);
     channel.clone().oneshot(request.body(Body::empty()).unwrap()).await
 }
 
@@ -47,14 +50,19 @@ async fn user_api_rejects_non_users() {
     // The CA has signed this certificate, but it names nobody.
     let nobody = CertificateSubject::new(Peer::User(String::new()), CERTIFICATE_LIFETIME);
     let address = lab.addresses[&leader].to_string();
-    let channel =
-        lab.key.credentials(&nobody).unwrap().channel_to(&address, ExpectedPeer::AnyScheduler).unwrap();
+    let channel = lab
+        .key
+        .credentials(&nobody)
+        .unwrap()
+        .channel_to(&address, ExpectedPeer::AnyScheduler)
+        .unwrap();
     list::<wire::Workload>(channel.into()).await.unwrap_err();
     let stranger = TestCluster::prepare(1, 500);
     let files = stranger.certificate("dray://user/admin");
     let credentials = Credentials::load(&files).unwrap();
-    let channel =
-        credentials.channel_to(&lab.addresses[&leader].to_string(), ExpectedPeer::AnyScheduler).unwrap();
+    let channel = credentials
+        .channel_to(&lab.addresses[&leader].to_string(), ExpectedPeer::AnyScheduler)
+        .unwrap();
     let refused = list::<wire::Workload>(channel.into()).await.unwrap_err();
     assert!(matches!(refused.code(), Code::Unavailable | Code::Unknown), "{refused}");
     assert!(workload_names(lab.admin(leader)).await.is_empty());
@@ -69,9 +77,14 @@ async fn raft_service_rejects_non_members() {
         let refused = client.submit(internal::SubmitRequest::default()).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
         // A scheduler may have been added in entries that the receiver has yet to get from it.
-        let expected = if holder.contains("scheduler") { None } else { Some(Code::PermissionDenied) };
+        let expected =
+            if holder.contains("scheduler") { None } else { Some(Code::PermissionDenied) };
         let frame = tokio_stream::iter([internal::RaftFrame { message: vec![1].into() }]);
-        assert_eq!(client.send(frame).await.err().map(|refused| refused.code()), expected, "{holder}");
+        assert_eq!(
+            client.send(frame).await.err().map(|refused| refused.code()),
+            expected,
+            "{holder}"
+        );
     }
 }
 
@@ -81,7 +94,8 @@ async fn unix_socket_needs_no_certificate() {
     let leader = lab.leader().await;
     let path = lab.unix_socket(leader);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    let channel = Endpoint::from_shared(format!("unix:{}", path.display())).unwrap().connect().await.unwrap();
+    let channel =
+        Endpoint::from_shared(format!("unix:{}", path.display())).unwrap().connect().await.unwrap();
     WorkloadServiceClient::new(channel.clone()).apply_workload(workload("redis", 1)).await.unwrap();
     let mut raft = RaftServiceClient::new(channel);
     assert_eq!(
@@ -98,7 +112,8 @@ async fn health_and_watches_follow_the_quorum() {
     let anonymous = lab.anonymous(leader);
     let becomes = async |wanted: ServingStatus, ready: StatusCode| {
         until(wanted.as_str_name(), || async {
-            let health = HealthClient::new(anonymous.clone()).check(HealthCheckRequest::default()).await;
+            let health =
+                HealthClient::new(anonymous.clone()).check(HealthCheckRequest::default()).await;
             let readyz = send(&anonymous, "GET", "/readyz", JSON).await.ok()?;
             (health.ok()?.get_ref().status() == wanted && readyz.status() == ready).then_some(())
         })
@@ -164,7 +179,10 @@ async fn graceful_shutdown_transfers_leadership() {
     let follower = lab.follower().await;
     assert_eq!(lab.terminate(leader), Some(0));
     let started = std::time::Instant::now();
-    WorkloadServiceClient::new(lab.admin(follower)).apply_workload(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(follower))
+        .apply_workload(workload("redis", 1))
+        .await
+        .unwrap();
     println!("write succeeded {:?} after graceful shutdown", started.elapsed());
 }
 
@@ -193,7 +211,10 @@ async fn audit_events_survive_full_restart() {
     for (user, replicas) in [("ann", 1), ("bob", 2)] {
         lab.put_user(user, &["operator"]).await;
         let channel = lab.channel_as(&format!("dray://user/{user}"), follower);
-        WorkloadServiceClient::new(channel).apply_workload(workload("redis", replicas)).await.unwrap();
+        WorkloadServiceClient::new(channel)
+            .apply_workload(workload("redis", replicas))
+            .await
+            .unwrap();
     }
     for id in lab.ids() {
         lab.kill(id);
@@ -202,7 +223,12 @@ async fn audit_events_survive_full_restart() {
         lab.run(id);
     }
     let events = list::<wire::Event>(lab.admin(lab.leader().await)).await.unwrap();
-    let events = events.iter().filter(|event| !event.by.is_empty() && !event.object.starts_with("user/"));
-    let audit_trail: Vec<_> = events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
-    assert_eq!(audit_trail, ["Added by admin", "Added by admin", "Created by ann", "Updated by bob"]);
+    let events =
+        events.iter().filter(|event| !event.by.is_empty() && !event.object.starts_with("user/"));
+    let audit_trail: Vec<_> =
+        events.map(|event| format!("{} by {}", event.reason, event.by)).collect();
+    assert_eq!(
+        audit_trail,
+        ["Added by admin", "Added by admin", "Created by ann", "Updated by bob"]
+    );
 }

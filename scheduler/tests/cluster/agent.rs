@@ -1,6 +1,7 @@
 //! A fake node agent that speaks the session protocol but runs no containers.
 
-use crate::lab::{TEST_TIMEOUT, TestCluster};
+use std::net::Ipv4Addr;
+
 use dray_client::Channel;
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_proto::{internal, v1 as wire};
@@ -11,11 +12,12 @@ use internal::agent_message::Message as ToScheduler;
 use internal::raft_service_client::RaftServiceClient;
 use internal::scheduler_message::Message as FromScheduler;
 use internal::session_service_client::SessionServiceClient;
-use std::net::Ipv4Addr;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
+
+use crate::lab::{TEST_TIMEOUT, TestCluster};
 
 /// A fake agent with an open session. Runs no containers.
 pub(crate) struct FakeAgent {
@@ -62,14 +64,24 @@ impl FakeAgent {
         FakeAgent::attach_over(lab.channel_as(holder, scheduler), hello).await
     }
 
-    pub(crate) async fn attach_over(channel: Channel, hello: internal::Hello) -> Result<FakeAgent, Status> {
+    pub(crate) async fn attach_over(
+        channel: Channel,
+        hello: internal::Hello,
+    ) -> Result<FakeAgent, Status> {
         let (outgoing, outgoing_rx) = mpsc::channel(16);
-        outgoing.send(internal::AgentMessage { message: Some(ToScheduler::Hello(hello)) }).await.unwrap();
+        outgoing
+            .send(internal::AgentMessage { message: Some(ToScheduler::Hello(hello)) })
+            .await
+            .unwrap();
         let mut client = SessionServiceClient::new(channel)
             .max_decoding_message_size(dray_model::limits::STATE_MESSAGE_BYTES_MAX);
         let incoming = client.attach(ReceiverStream::new(outgoing_rx)).await?.into_inner();
-        let mut agent =
-            FakeAgent { outgoing, incoming, welcome: Default::default(), assignment: Default::default() };
+        let mut agent = FakeAgent {
+            outgoing,
+            incoming,
+            welcome: Default::default(),
+            assignment: Default::default(),
+        };
         match agent.next().await? {
             FromScheduler::Welcome(welcome) => agent.welcome = welcome,
             other => panic!("expected Welcome, got {other:?}"),
@@ -121,8 +133,12 @@ impl FakeAgent {
     /// Sends a heartbeat and waits for its acknowledgement.
     pub(crate) async fn heartbeat(&mut self, sequence: u64) -> Result<(), Status> {
         let generation = self.assignment.generation;
-        self.send(ToScheduler::Heartbeat(internal::Heartbeat { sequence, generation, is_unanswered: false }))
-            .await;
+        self.send(ToScheduler::Heartbeat(internal::Heartbeat {
+            sequence,
+            generation,
+            is_unanswered: false,
+        }))
+        .await;
         loop {
             match self.next().await? {
                 FromScheduler::HeartbeatAck(ack) if ack.sequence >= sequence => return Ok(()),
@@ -153,7 +169,8 @@ impl FakeAgent {
     }
 }
 
-/// Proposes the command that records that `node` has imported the image used by [`crate::lab::workload`].
+/// Proposes the command that records that `node` has imported the image used by
+/// [`crate::lab::workload`].
 async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
     let digest = format!("sha256:{}", "0".repeat(64));
     let op = Op::ImportImage(ImportedImage {
@@ -165,7 +182,10 @@ async fn import_image(lab: &TestCluster, leader: u64, node: &str) {
     });
     let command = encode_command(&Command::new(0, op)).unwrap().into();
     let mut raft = RaftServiceClient::new(lab.channel_as("dray://scheduler/1", leader));
-    let response =
-        raft.submit(internal::SubmitRequest { commands: vec![command] }).await.unwrap().into_inner();
+    let response = raft
+        .submit(internal::SubmitRequest { commands: vec![command] })
+        .await
+        .unwrap()
+        .into_inner();
     assert!(response.index > 0, "{response:?}");
 }

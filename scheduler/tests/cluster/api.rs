@@ -1,8 +1,9 @@
-//! Tests of what all kinds of objects share: pages, filters, etags, transactions, waits and watches.
+//! Tests of what all kinds of objects share: pages, filters, etags, transactions, waits and
+//! watches.
 
-use crate::agent::FakeAgent;
-use crate::lab::{TEST_TIMEOUT, TestCluster, get, labeled, list, names, until, workload, workload_names};
-use crate::secrets::password;
+use std::fmt::Debug;
+use std::time::Duration;
+
 use dray_api::Object;
 use dray_client::Channel;
 use dray_client::{Kind, Selection};
@@ -12,8 +13,6 @@ use dray_proto::status::{Reason, violations};
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use futures::TryStreamExt;
-use std::fmt::Debug;
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 use tonic::transport::Endpoint;
@@ -21,6 +20,12 @@ use wire::apply_service_client::ApplyServiceClient;
 use wire::node_service_client::NodeServiceClient;
 use wire::secret_service_client::SecretServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::FakeAgent;
+use crate::lab::{
+    TEST_TIMEOUT, TestCluster, get, labeled, list, names, until, workload, workload_names,
+};
+use crate::secrets::password;
 
 pub(crate) fn reason(result: Result<impl Debug, Status>) -> Reason {
     let refused = result.unwrap_err();
@@ -50,7 +55,8 @@ async fn lists_are_paged_and_filtered() {
     let page = async |filter: &str, token: &str| {
         let filter = filter.into();
         let page_token = token.into();
-        let request = wire::ListWorkloadsRequest { filter, page_size: 2, page_token, ..Default::default() };
+        let request =
+            wire::ListWorkloadsRequest { filter, page_size: 2, page_token, ..Default::default() };
         let page = client.clone().list_workloads(request).await?.into_inner();
         Ok::<_, Status>((names(&page.items).join(" "), page.next_page_token))
     };
@@ -62,7 +68,10 @@ async fn lists_are_paged_and_filtered() {
     for name in ["b", "c"] {
         delete(&admin, name).await;
     }
-    until("the deletions", || async { (workload_names(admin.clone()).await.len() == 3).then_some(()) }).await;
+    until("the deletions", || async {
+        (workload_names(admin.clone()).await.len() == 3).then_some(())
+    })
+    .await;
     assert_eq!(page("", &token).await.unwrap(), ("d e".into(), String::new()));
 
     let workloads = async |selection| select::<wire::Workload>(&admin, selection).await;
@@ -99,12 +108,16 @@ async fn stale_etags_are_refused() {
     let put = async |value: &str, etag: &str| {
         let mut request = password(value);
         request.secret.as_mut().unwrap().metadata_mut().etag = etag.into();
-        let stored = SecretServiceClient::new(admin.clone()).put_secret(request).await?.into_inner();
+        let stored =
+            SecretServiceClient::new(admin.clone()).put_secret(request).await?.into_inner();
         Ok::<_, Status>(stored.secret.unwrap().metadata().etag.clone())
     };
     let delete = async |etag: &str| {
-        let request =
-            wire::DeleteSecretRequest { name: "db".into(), etag: etag.into(), ..Default::default() };
+        let request = wire::DeleteSecretRequest {
+            name: "db".into(),
+            etag: etag.into(),
+            ..Default::default()
+        };
         SecretServiceClient::new(admin.clone()).delete_secret(request).await
     };
     let stale = put("one", "").await.unwrap();
@@ -114,7 +127,8 @@ async fn stale_etags_are_refused() {
     delete(&current).await.unwrap();
 }
 
-/// Returns manifests for the workloads `web` and `db`. The arguments are added to the second, in lines 11 and 13.
+/// Returns manifests for the workloads `web` and `db`. The arguments are added to the second, in
+/// lines 11 and 13.
 fn manifests(metadata: &str, spec: &str) -> wire::ApplyRequest {
     let head = "apiVersion: dray/v1\nkind: Workload";
     let template = "template: {containers: [{image: 'redis:7'}]}";
@@ -139,8 +153,18 @@ async fn manifests_are_applied_as_one_change() {
     WorkloadServiceClient::new(admin.clone()).apply_workload(workload("db", 0)).await.unwrap();
     // The parser refuses the first request, and the state machine the second.
     for (request, why, field, line) in [
-        (manifests("", "replicas: 1000000"), Reason::InvalidField, "manifests[1].spec.replicas", "line 13: "),
-        (manifests("etag: stale", ""), Reason::EtagMismatch, "manifests[1].metadata.etag", "line 11: "),
+        (
+            manifests("", "replicas: 1000000"),
+            Reason::InvalidField,
+            "manifests[1].spec.replicas",
+            "line 13: ",
+        ),
+        (
+            manifests("etag: stale", ""),
+            Reason::EtagMismatch,
+            "manifests[1].metadata.etag",
+            "line 11: ",
+        ),
     ] {
         let refused = apply(request).await.unwrap_err();
         let [violation, ..] = &violations(&refused)[..] else { panic!("{refused:?}") };
@@ -202,10 +226,15 @@ async fn stalled_watcher_blocks_no_write_and_catches_up() {
     let (lab, admin) = TestCluster::start_single().await;
     let credentials = Credentials::load(&lab.certificate("dray://user/admin")).unwrap();
     let small_window = |endpoint: Endpoint| endpoint.initial_stream_window_size(1024);
-    let slow =
-        credentials.channel_with(&lab.addresses[&1].to_string(), ExpectedPeer::AnyScheduler, small_window);
-    let mut watch =
-        wire::Workload::watch(slow.unwrap().into(), Selection::default(), 0).await.unwrap().into_inner();
+    let slow = credentials.channel_with(
+        &lab.addresses[&1].to_string(),
+        ExpectedPeer::AnyScheduler,
+        small_window,
+    );
+    let mut watch = wire::Workload::watch(slow.unwrap().into(), Selection::default(), 0)
+        .await
+        .unwrap()
+        .into_inner();
     let mut client = WorkloadServiceClient::new(admin);
     for n in 1..=WRITES {
         let write = client.apply_workload(labeled("web", "n", &n.to_string()));
@@ -213,29 +242,48 @@ async fn stalled_watcher_blocks_no_write_and_catches_up() {
     }
     let mut seen = Vec::<usize>::new();
     while seen.last() != Some(&WRITES) {
-        let (_, object, _) = timeout(TEST_TIMEOUT, watch.try_next()).await.unwrap().unwrap().unwrap();
-        seen.extend(object.map(|workload| workload.metadata().labels["n"].parse::<usize>().unwrap()));
+        let (_, object, _) =
+            timeout(TEST_TIMEOUT, watch.try_next()).await.unwrap().unwrap().unwrap();
+        seen.extend(
+            object.map(|workload| workload.metadata().labels["n"].parse::<usize>().unwrap()),
+        );
     }
-    assert!(seen.is_sorted() && seen.len() < WRITES / 2, "the changes should be coalesced: {seen:?}");
+    assert!(
+        seen.is_sorted() && seen.len() < WRITES / 2,
+        "the changes should be coalesced: {seen:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_requests_with_huge_effects_are_refused() {
     let (_lab, admin) = TestCluster::start_single().await;
-    let apply = async |request| ApplyServiceClient::new(admin.clone()).apply(request).await.map(drop);
+    let apply =
+        async |request| ApplyServiceClient::new(admin.clone()).apply(request).await.map(drop);
     let documents = vec![wire::Document::default(); 50_001];
-    assert_eq!(invalid_field(apply(wire::ApplyRequest { documents, ..Default::default() }).await), "request");
+    assert_eq!(
+        invalid_field(apply(wire::ApplyRequest { documents, ..Default::default() }).await),
+        "request"
+    );
     let project = "p".repeat(129);
-    assert_eq!(invalid_field(apply(wire::ApplyRequest { project, ..Default::default() }).await), "project");
-    let deferring = wire::ApplyRequest { deferred_workloads: vec!["a".into(); 257], ..Default::default() };
+    assert_eq!(
+        invalid_field(apply(wire::ApplyRequest { project, ..Default::default() }).await),
+        "project"
+    );
+    let deferring =
+        wire::ApplyRequest { deferred_workloads: vec!["a".into(); 257], ..Default::default() };
     assert_eq!(invalid_field(apply(deferring).await), "deferred_workloads");
     for validate_only in [false, true] {
-        let long_id =
-            wire::ApplyWorkloadRequest { request_id: "r".repeat(129), validate_only, ..workload("a", 0) };
+        let long_id = wire::ApplyWorkloadRequest {
+            request_id: "r".repeat(129),
+            validate_only,
+            ..workload("a", 0)
+        };
         let refused = WorkloadServiceClient::new(admin.clone()).apply_workload(long_id).await;
         assert_eq!(invalid_field(refused), "request_id");
     }
-    for selection in [Selection::filter(["name"; 33].join(",")), Selection::any_of("name", ["a"; 1001])] {
+    for selection in
+        [Selection::filter(["name"; 33].join(",")), Selection::any_of("name", ["a"; 1001])]
+    {
         assert_eq!(invalid_field(select::<wire::Workload>(&admin, selection).await), "filter");
     }
     assert!(workload_names(admin).await.is_empty());

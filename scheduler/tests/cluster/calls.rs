@@ -1,18 +1,14 @@
-//! Tests of the single calls of each kind of object. `coverage.rs` says which test covers which call.
+//! Tests of the single calls of each kind of object. `coverage.rs` says which test covers which
+//! call.
 
-use crate::agent::FakeAgent;
-use crate::api::reason;
-use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, names, until, workload};
-use crate::migrations::{self, with_two_nodes};
-use crate::relays::FakePeer;
-use crate::secrets::password;
+use std::time::Duration;
+
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
 use dray_proto::status::Reason;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
 use futures::{TryStreamExt, stream};
-use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use wire::backup_schedule_service_client::BackupScheduleServiceClient;
 use wire::balancer_service_client::BalancerServiceClient;
@@ -25,6 +21,13 @@ use wire::secret_service_client::SecretServiceClient;
 use wire::task_service_client::TaskServiceClient;
 use wire::volume_service_client::VolumeServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::FakeAgent;
+use crate::api::reason;
+use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, names, until, workload};
+use crate::migrations::{self, with_two_nodes};
+use crate::relays::FakePeer;
+use crate::secrets::password;
 
 /// Builds a message from some of its fields, each converted with `into`.
 macro_rules! message {
@@ -42,10 +45,14 @@ fn millis(ms: u64) -> Option<prost_types::Duration> {
 /// Checks that get, list and watch all return an object.
 pub(crate) async fn check_reads<K: Kind>(channel: &Channel, name: &str) {
     assert_eq!(get::<K>(channel.clone(), name).await.unwrap().name(), name);
-    assert!(list::<K>(channel.clone()).await.unwrap().iter().any(|one| one.name() == name), "{name}");
+    assert!(
+        list::<K>(channel.clone()).await.unwrap().iter().any(|one| one.name() == name),
+        "{name}"
+    );
     let mut watch = K::watch(channel.clone(), Selection::default(), 0).await.unwrap().into_inner();
     loop {
-        let (event, object, _) = timeout(TEST_TIMEOUT, watch.try_next()).await.unwrap().unwrap().unwrap();
+        let (event, object, _) =
+            timeout(TEST_TIMEOUT, watch.try_next()).await.unwrap().unwrap().unwrap();
         assert_eq!(event, wire::WatchEventType::Put, "the watch lacks {name}");
         if object.unwrap().name() == name {
             return;
@@ -87,15 +94,24 @@ async fn workload_is_scaled_restarted_and_rolled_back() {
     client.apply_workload(workload("web", 0)).await.unwrap();
     check_reads::<wire::Workload>(&admin, "web").await;
     let created = Selection::filter("object=workload/web,reason=Created,level=info");
-    let events = wire::Event::list(admin.clone(), created, String::new()).await.unwrap().into_inner().0;
+    let events =
+        wire::Event::list(admin.clone(), created, String::new()).await.unwrap().into_inner().0;
     check_reads::<wire::Event>(&admin, events[0].name()).await;
 
-    let restarted = client.restart_workload(message!(RestartWorkloadRequest { name: "web" })).await.unwrap();
+    let restarted =
+        client.restart_workload(message!(RestartWorkloadRequest { name: "web" })).await.unwrap();
     assert_eq!(restarted.into_inner().status.unwrap().revision, 2);
-    let undone = client.undo_workload(message!(UndoWorkloadRequest { name: "web", to: 1u64 })).await.unwrap();
+    let undone = client
+        .undo_workload(message!(UndoWorkloadRequest { name: "web", to: 1u64 }))
+        .await
+        .unwrap();
     let latest = undone.into_inner().status.unwrap().revisions.pop().unwrap();
-    assert_eq!((latest.number, latest.origin(), latest.copy_of), (3, wire::RevisionOrigin::Undo, 1));
-    let scaled = client.scale_workload(message!(ScaleWorkloadRequest { name: "web", replicas: 2u32 })).await;
+    assert_eq!(
+        (latest.number, latest.origin(), latest.copy_of),
+        (3, wire::RevisionOrigin::Undo, 1)
+    );
+    let scaled =
+        client.scale_workload(message!(ScaleWorkloadRequest { name: "web", replicas: 2u32 })).await;
     assert_eq!(scaled.unwrap().into_inner().workload.unwrap().spec.unwrap().replicas, Some(2));
 }
 
@@ -111,7 +127,8 @@ async fn running_task_is_ready_and_its_rollout_can_be_paused() {
     assert_eq!(reason(client.pause_rollout(pause(true)).await), Reason::NoRollout);
     client.restart_workload(message!(RestartWorkloadRequest { name: "redis" })).await.unwrap();
     for paused in [true, false] {
-        let status = client.pause_rollout(pause(paused)).await.unwrap().into_inner().status.unwrap();
+        let status =
+            client.pause_rollout(pause(paused)).await.unwrap().into_inner().status.unwrap();
         assert_eq!(status.rollout.unwrap().paused, paused);
     }
 }
@@ -138,21 +155,36 @@ async fn node_is_cordoned_tainted_drained_and_deleted() {
 
     let mut client = NodeServiceClient::new(admin.clone());
     let name = "node-1";
-    assert!(client.cordon_node(message!(CordonNodeRequest { name: name })).await.unwrap().get_ref().cordoned);
-    let refused = client.mark_node_off(message!(MarkNodeOffRequest { name: "absent" })).await.unwrap_err();
+    assert!(
+        client
+            .cordon_node(message!(CordonNodeRequest { name: name }))
+            .await
+            .unwrap()
+            .get_ref()
+            .cordoned
+    );
+    let refused =
+        client.mark_node_off(message!(MarkNodeOffRequest { name: "absent" })).await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::NotFound);
-    let uncordoned = client.uncordon_node(message!(UncordonNodeRequest { name: name })).await.unwrap();
+    let uncordoned =
+        client.uncordon_node(message!(UncordonNodeRequest { name: name })).await.unwrap();
     assert!(!uncordoned.get_ref().cordoned);
-    let tainted = client.taint_node(message!(TaintNodeRequest { name: name, add: ["gpu".to_owned()] })).await;
+    let tainted =
+        client.taint_node(message!(TaintNodeRequest { name: name, add: ["gpu".to_owned()] })).await;
     assert_eq!(tainted.unwrap().get_ref().taints, ["gpu"]);
 
-    let drained = || message!(WaitNodeRequest { name: name, condition: "Drained", timeout: millis(30_000) });
+    let drained =
+        || message!(WaitNodeRequest { name: name, condition: "Drained", timeout: millis(30_000) });
     assert_eq!(reason(client.wait_node(drained()).await), Reason::ConditionFailed);
-    let draining = client.drain_node(message!(DrainNodeRequest { name: name })).await.unwrap().into_inner();
+    let draining =
+        client.drain_node(message!(DrainNodeRequest { name: name })).await.unwrap().into_inner();
     assert!(draining.node.unwrap().draining && draining.blocked.is_empty());
     client.wait_node(drained()).await.unwrap();
 
-    assert_eq!(reason(client.delete_node(message!(DeleteNodeRequest { name: name })).await), Reason::InUse);
+    assert_eq!(
+        reason(client.delete_node(message!(DeleteNodeRequest { name: name })).await),
+        Reason::InUse
+    );
     let forced = message!(DeleteNodeRequest { name: name, force: true, validate_only: true });
     assert!(client.delete_node(forced).await.unwrap().get_ref().deleting);
 }
@@ -162,12 +194,19 @@ async fn balancer_is_configured_and_explains_a_node() {
     let (lab, admin) = TestCluster::start_single().await;
     live_node(&lab, "node-1").await;
     let mut client = BalancerServiceClient::new(admin.clone());
-    let configure = message!(ConfigureBalancerRequest { mode: wire::BalancerMode::Suggest, eagerness: 5u32 });
+    let configure =
+        message!(ConfigureBalancerRequest { mode: wire::BalancerMode::Suggest, eagerness: 5u32 });
     let settings = client.configure_balancer(configure).await.unwrap().into_inner();
     assert_eq!((settings.mode(), settings.eagerness), (wire::BalancerMode::Suggest, 5));
-    assert_eq!(client.get_balancer(wire::GetBalancerRequest {}).await.unwrap().into_inner(), settings);
+    assert_eq!(
+        client.get_balancer(wire::GetBalancerRequest {}).await.unwrap().into_inner(),
+        settings
+    );
 
-    NodeServiceClient::new(admin).cordon_node(message!(CordonNodeRequest { name: "node-1" })).await.unwrap();
+    NodeServiceClient::new(admin)
+        .cordon_node(message!(CordonNodeRequest { name: "node-1" }))
+        .await
+        .unwrap();
     let subject = Some(wire::explain_request::Subject::Node("node-1".into()));
     let items = client.explain(wire::ExplainRequest { subject }).await.unwrap().into_inner().items;
     assert!(items.iter().any(|item| item.text.contains("the node is cordoned")), "{items:?}");
@@ -179,20 +218,25 @@ async fn imported_volume_is_moved_and_deleted() {
     live_node(&lab, "node-1").await;
     let mut client = VolumeServiceClient::new(admin.clone());
     let name = "db-0/data";
-    let start = wire::import_volume_request::Message::Start(wire::ImportVolumeStart { name: name.into() });
-    let imported =
-        client.import_volume(stream::iter([wire::ImportVolumeRequest { message: Some(start) }])).await;
+    let start =
+        wire::import_volume_request::Message::Start(wire::ImportVolumeStart { name: name.into() });
+    let imported = client
+        .import_volume(stream::iter([wire::ImportVolumeRequest { message: Some(start) }]))
+        .await;
     assert_eq!(names(&imported.unwrap().get_ref().items), [name]);
     check_reads::<wire::Volume>(&admin, name).await;
 
-    let without_replica = client.failover_volumes(message!(FailoverVolumesRequest { task: "db-0" })).await;
+    let without_replica =
+        client.failover_volumes(message!(FailoverVolumesRequest { task: "db-0" })).await;
     assert_eq!(reason(without_replica), Reason::VolumeUnavailable);
 
     live_node(&lab, "node-2").await;
     // A move to the volume's own node cancels a move.
     for (node, destination) in [("node-2", "node-2"), ("node-1", "")] {
-        let moving =
-            client.move_volume(message!(MoveVolumeRequest { name: name, node: node })).await.unwrap();
+        let moving = client
+            .move_volume(message!(MoveVolumeRequest { name: name, node: node }))
+            .await
+            .unwrap();
         assert_eq!(moving.get_ref().destination, destination);
     }
     let deleted = client.delete_volume(message!(DeleteVolumeRequest { name: name })).await.unwrap();
@@ -206,15 +250,19 @@ async fn imported_checkpoint_is_ready_until_deleted() {
     live_node(&lab, "node-1").await;
     let mut client = CheckpointServiceClient::new(admin.clone());
     let name = "before";
-    let start =
-        wire::import_checkpoint_request::Message::Start(wire::ImportCheckpointStart { name: name.into() });
+    let start = wire::import_checkpoint_request::Message::Start(wire::ImportCheckpointStart {
+        name: name.into(),
+    });
     client
         .import_checkpoint(stream::iter([wire::ImportCheckpointRequest { message: Some(start) }]))
         .await
         .unwrap();
     check_reads::<wire::Checkpoint>(&admin, name).await;
     let wait = || message!(WaitCheckpointRequest { name: name, timeout: millis(30_000) });
-    assert_eq!(client.wait_checkpoint(wait()).await.unwrap().get_ref().phase(), wire::CheckpointPhase::Ready);
+    assert_eq!(
+        client.wait_checkpoint(wait()).await.unwrap().get_ref().phase(),
+        wire::CheckpointPhase::Ready
+    );
     client.delete_checkpoint(message!(DeleteCheckpointRequest { name: name })).await.unwrap();
     assert_eq!(reason(client.wait_checkpoint(wait()).await), Reason::NotFound);
 }
@@ -224,12 +272,17 @@ async fn config_and_secret_of_one_name_are_separate() {
     let (_lab, admin) = TestCluster::start_single().await;
     SecretServiceClient::new(admin.clone()).put_secret(password("hunter2")).await.unwrap();
     let mut client = ConfigServiceClient::new(admin.clone());
-    let config = wire::Config { data: [("port".into(), "5432".into())].into(), ..wire::Config::named("db") };
+    let config =
+        wire::Config { data: [("port".into(), "5432".into())].into(), ..wire::Config::named("db") };
     let stored = client.put_config(message!(PutConfigRequest { config: config })).await.unwrap();
     assert_eq!(stored.get_ref().change(), wire::Change::Created);
     check_reads::<wire::Config>(&admin, "db").await;
-    let values =
-        client.reveal_config(message!(RevealConfigRequest { name: "db" })).await.unwrap().into_inner().values;
+    let values = client
+        .reveal_config(message!(RevealConfigRequest { name: "db" }))
+        .await
+        .unwrap()
+        .into_inner()
+        .values;
     assert_eq!((values.len(), &values["port"][..]), (1, &b"5432"[..]));
     client.delete_config(message!(DeleteConfigRequest { name: "db" })).await.unwrap();
     assert_eq!(reason(get::<wire::Config>(admin.clone(), "db").await), Reason::NotFound);
@@ -244,16 +297,23 @@ async fn namespace_holds_workloads_until_it_is_deleted() {
     assert_eq!(reason(workloads.apply_workload(workload("web.shop", 0)).await), Reason::NotFound);
     let spec = message!(NamespaceSpec { quota: message!(Quota { disk: "1Gi" }) });
     let namespace = wire::Namespace { spec: Some(spec), ..wire::Namespace::named("shop") };
-    let stored = client.put_namespace(message!(PutNamespaceRequest { namespace: namespace })).await.unwrap();
+    let stored =
+        client.put_namespace(message!(PutNamespaceRequest { namespace: namespace })).await.unwrap();
     assert_eq!(stored.into_inner().spec.unwrap().quota.unwrap().disk, "1Gi");
     check_reads::<wire::Namespace>(&admin, "shop").await;
 
     for name in ["web", "web.shop"] {
         workloads.apply_workload(workload(name, 0)).await.unwrap();
     }
-    assert_eq!(get::<wire::Namespace>(admin.clone(), "shop").await.unwrap().status.unwrap().workloads, 1);
-    let inside =
-        wire::Workload::list(admin.clone(), Selection::default().in_namespace("shop"), String::new());
+    assert_eq!(
+        get::<wire::Namespace>(admin.clone(), "shop").await.unwrap().status.unwrap().workloads,
+        1
+    );
+    let inside = wire::Workload::list(
+        admin.clone(),
+        Selection::default().in_namespace("shop"),
+        String::new(),
+    );
     assert_eq!(names(&inside.await.unwrap().into_inner().0), ["web.shop"]);
 
     let delete = |name: &str| message!(DeleteNamespaceRequest { name: name });
@@ -285,13 +345,24 @@ async fn backup_schedule_needs_its_secret() {
         .put_secret(message!(PutSecretRequest { secret: secret }))
         .await
         .unwrap();
-    assert_eq!(client.put_backup_schedule(put).await.unwrap().into_inner().spec.unwrap().secret, "restic");
+    assert_eq!(
+        client.put_backup_schedule(put).await.unwrap().into_inner().spec.unwrap().secret,
+        "restic"
+    );
     check_reads::<wire::BackupSchedule>(&admin, name).await;
 
-    let deleted =
-        || message!(WaitBackupScheduleRequest { name: name, condition: "Deleted", timeout: millis(50) });
+    let deleted = || {
+        message!(WaitBackupScheduleRequest {
+            name: name,
+            condition: "Deleted",
+            timeout: millis(50)
+        })
+    };
     assert_eq!(reason(client.wait_backup_schedule(deleted()).await), Reason::WaitTimeout);
-    client.delete_backup_schedule(message!(DeleteBackupScheduleRequest { name: name })).await.unwrap();
+    client
+        .delete_backup_schedule(message!(DeleteBackupScheduleRequest { name: name }))
+        .await
+        .unwrap();
     client.wait_backup_schedule(deleted()).await.unwrap();
 }
 
@@ -300,8 +371,13 @@ async fn ip_pools_do_not_overlap() {
     let (_lab, admin) = TestCluster::start_single().await;
     let mut client = wire::ip_pool_service_client::IpPoolServiceClient::new(admin.clone());
     let put = |name: &str| {
-        let spec = message!(IpPoolSpec { network: "192.0.2.0/24", addresses: vec!["192.0.2.64/30".into()] });
-        message!(PutIpPoolRequest { ip_pool: wire::IpPool { spec: Some(spec), ..wire::IpPool::named(name) } })
+        let spec = message!(IpPoolSpec {
+            network: "192.0.2.0/24",
+            addresses: vec!["192.0.2.64/30".into()]
+        });
+        message!(PutIpPoolRequest {
+            ip_pool: wire::IpPool { spec: Some(spec), ..wire::IpPool::named(name) }
+        })
     };
     assert_eq!(client.put_ip_pool(put("lan")).await.unwrap().into_inner().status.unwrap().size, 4);
     check_reads::<wire::IpPool>(&admin, "lan").await;
@@ -320,8 +396,10 @@ async fn host_says_that_the_ingress_is_not_enabled() {
     WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
     check_reads::<wire::Ingress>(&admin, "shop.example.com").await;
     let wait = message!(WaitIngressRequest { name: "shop.example.com", timeout: millis(50) });
-    let refused =
-        wire::ingress_service_client::IngressServiceClient::new(admin).wait_ingress(wait).await.unwrap_err();
+    let refused = wire::ingress_service_client::IngressServiceClient::new(admin)
+        .wait_ingress(wait)
+        .await
+        .unwrap_err();
     assert!(refused.message().contains("clusterctl ingress enable"), "{refused}");
 }
 
@@ -334,21 +412,39 @@ async fn maintenance_is_started_paused_resumed_and_canceled() {
     let start = |command: &str| {
         message!(StartMaintenanceRequest { reboot: true, allow_outage: true, command: command })
     };
-    assert_eq!(reason(client.get_maintenance(wire::GetMaintenanceRequest {}).await), Reason::NotFound);
+    assert_eq!(
+        reason(client.get_maintenance(wire::GetMaintenanceRequest {}).await),
+        Reason::NotFound
+    );
     let refused = client.start_maintenance(start("id")).await.unwrap_err();
     assert!(refused.message().contains("allow_commands"), "{refused}");
     assert_eq!(client.start_maintenance(start("")).await.unwrap().get_ref().machines.len(), 1);
     assert_eq!(reason(client.start_maintenance(start("")).await), Reason::MaintenanceRefused);
     assert_eq!(
-        client.pause_maintenance(wire::PauseMaintenanceRequest::default()).await.unwrap().get_ref().phase(),
+        client
+            .pause_maintenance(wire::PauseMaintenanceRequest::default())
+            .await
+            .unwrap()
+            .get_ref()
+            .phase(),
         Paused
     );
     assert_eq!(
-        client.resume_maintenance(wire::ResumeMaintenanceRequest::default()).await.unwrap().get_ref().phase(),
+        client
+            .resume_maintenance(wire::ResumeMaintenanceRequest::default())
+            .await
+            .unwrap()
+            .get_ref()
+            .phase(),
         Running
     );
     assert_eq!(
-        client.cancel_maintenance(wire::CancelMaintenanceRequest::default()).await.unwrap().get_ref().phase(),
+        client
+            .cancel_maintenance(wire::CancelMaintenanceRequest::default())
+            .await
+            .unwrap()
+            .get_ref()
+            .phase(),
         Canceled
     );
 }

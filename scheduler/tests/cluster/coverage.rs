@@ -1,8 +1,9 @@
 //! Checks that every public call has a test.
 
-use prost_reflect::DescriptorPool;
 use std::collections::BTreeSet;
 use std::path::Path;
+
+use prost_reflect::DescriptorPool;
 
 /// Tests, each with calls that it makes and whose outcome it checks.
 type Tests = &'static [(&'static str, &'static str)];
@@ -14,8 +15,8 @@ const CLUSTER: Tests = &[
     ("api::wait_ends_with_a_verdict", "WaitWorkload DeleteWorkload"),
     (
         "calls::backup_schedule_needs_its_secret",
-        "GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule PutBackupSchedule \
-         DeleteBackupSchedule",
+        "GetBackupSchedule ListBackupSchedules WatchBackupSchedules WaitBackupSchedule \
+         PutBackupSchedule DeleteBackupSchedule",
     ),
     (
         "calls::host_says_that_the_ingress_is_not_enabled",
@@ -29,7 +30,8 @@ const CLUSTER: Tests = &[
     ("calls::balancer_is_configured_and_explains_a_node", "GetBalancer ConfigureBalancer Explain"),
     (
         "calls::config_and_secret_of_one_name_are_separate",
-        "GetConfig ListConfigs WatchConfigs PutConfig RevealConfig DeleteConfig GetSecret ListSecrets WatchSecrets",
+        "GetConfig ListConfigs WatchConfigs PutConfig RevealConfig DeleteConfig GetSecret \
+         ListSecrets WatchSecrets",
     ),
     (
         "calls::imported_checkpoint_is_ready_until_deleted",
@@ -45,8 +47,8 @@ const CLUSTER: Tests = &[
     ),
     (
         "calls::node_is_cordoned_tainted_drained_and_deleted",
-        "GetNode ListNodes WatchNodes WaitNode CordonNode UncordonNode TaintNode DrainNode DeleteNode MarkNodeOff \
-         GetImage ListImages WatchImages",
+        "GetNode ListNodes WatchNodes WaitNode CordonNode UncordonNode TaintNode DrainNode \
+         DeleteNode MarkNodeOff GetImage ListImages WatchImages",
     ),
     (
         "calls::running_task_is_ready_and_its_rollout_can_be_paused",
@@ -88,7 +90,8 @@ const CLUSTER: Tests = &[
     ),
 ];
 
-/// The end-to-end tests of calls that need real nodes. They make the calls through `clusterctl` or the console.
+/// The end-to-end tests of calls that need real nodes. They make the calls through `clusterctl` or
+/// the console.
 const END_TO_END: Tests = &[
     ("balancing::rebalances_hot_node_but_ignores_throttled_task", "ListTaskUsage"),
     ("checkpoints::restore_rolls_back_memory_and_files", "CreateCheckpoint RestoreCheckpoint"),
@@ -96,12 +99,18 @@ const END_TO_END: Tests = &[
     ("network::drain_waits_for_connections_until_interrupted", "ListConnections"),
     ("precopy::migration_group_is_atomic", "CreateMigrationGroup"),
     ("recovery::drain_and_rebalance_restart_no_task", "Rebalance"),
-    ("registries::platforms_signatures_and_tool_interop", "TagImage InspectImage ExportImage SearchImages"),
+    (
+        "registries::platforms_signatures_and_tool_interop",
+        "TagImage InspectImage ExportImage SearchImages",
+    ),
     ("registries::pull_and_push_fail_over_to_another_node", "PullImage PushImage"),
     ("task_commands::attach_and_unread_input_survive_migration", "Attach Diff"),
     ("task_commands::cp_stays_in_container_and_commit_omits_secrets", "CopyIn CopyOut Commit"),
     ("task_commands::paused_task_stays_frozen_until_unpaused_or_stopped", "PauseTask Top Stats"),
-    ("volume_groups::group_is_exported_drained_and_attached_atomically", "ExportVolume AttachVolume"),
+    (
+        "volume_groups::group_is_exported_drained_and_attached_atomically",
+        "ExportVolume AttachVolume",
+    ),
 ];
 
 /// Whether `MODULE::FUNCTION` is a test in `directory` that isn't ignored.
@@ -120,17 +129,29 @@ fn every_public_call_has_a_test() {
     let mut tested = BTreeSet::new();
     for (directory, tests) in [("tests/cluster", CLUSTER), ("../tests/e2e/tests/e2e", END_TO_END)] {
         for (test, calls) in tests {
-            assert!(is_test(directory, test), "{test} is not a test in {directory}; update {}", file!());
+            assert!(
+                is_test(directory, test),
+                "{test} is not a test in {directory}; update {}",
+                file!()
+            );
             tested.extend(calls.split_whitespace().map(String::from));
         }
     }
     let mut public = BTreeSet::new();
     for service in DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap().services() {
         for call in service.methods() {
-            assert!(public.insert(call.name().to_owned()), "two services have a call {}", call.name());
+            assert!(
+                public.insert(call.name().to_owned()),
+                "two services have a call {}",
+                call.name()
+            );
         }
     }
     let untested: Vec<_> = public.difference(&tested).collect();
-    assert!(untested.is_empty(), "{untested:?} have no test; write one, and name it in {}", file!());
+    assert!(
+        untested.is_empty(),
+        "{untested:?} have no test; write one, and name it in {}",
+        file!()
+    );
     assert_eq!(tested, public, "a listed call doesn't exist");
 }

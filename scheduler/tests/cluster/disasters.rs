@@ -1,23 +1,30 @@
 //! Tests of backups, restores and the recovery of a lost quorum.
 
-use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, assert_refused, until, workload_names};
-use crate::operator_errors::{apply, wipe};
+use std::fs;
+
 use dray_pki::authority::ClusterKey;
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
 use futures::TryStreamExt;
-use std::fs;
 use tonic::{Response, Status};
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::restore_cluster_request::Message;
 
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, assert_refused, until, workload_names};
+use crate::operator_errors::{apply, wipe};
+
 async fn back_up(lab: &TestCluster, id: u64) -> Vec<u8> {
-    let chunks = ClusterServiceClient::new(lab.admin(id)).create_backup(wire::CreateBackupRequest {}).await;
+    let chunks =
+        ClusterServiceClient::new(lab.admin(id)).create_backup(wire::CreateBackupRequest {}).await;
     chunks.unwrap().into_inner().map_ok(|chunk| chunk.data.to_vec()).try_concat().await.unwrap()
 }
 
-async fn restore(lab: &TestCluster, id: u64, file: &[u8]) -> Result<wire::RestoreClusterResponse, Status> {
+async fn restore(
+    lab: &TestCluster,
+    id: u64,
+    file: &[u8],
+) -> Result<wire::RestoreClusterResponse, Status> {
     lab.status(id).await;
     let messages = [Message::Start(Default::default()), Message::Chunk(file.to_vec().into())];
     let requests = messages.map(|message| wire::RestoreClusterRequest { message: Some(message) });
@@ -29,7 +36,10 @@ async fn restore(lab: &TestCluster, id: u64, file: &[u8]) -> Result<wire::Restor
 
 async fn recover(lab: &TestCluster, id: u64) -> Result<wire::RecoverClusterResponse, Status> {
     let request = wire::RecoverClusterRequest::default();
-    ClusterServiceClient::new(lab.admin(id)).recover_cluster(request).await.map(Response::into_inner)
+    ClusterServiceClient::new(lab.admin(id))
+        .recover_cluster(request)
+        .await
+        .map(Response::into_inner)
 }
 
 async fn resume(lab: &TestCluster, id: u64, ignore_missing_nodes: bool) -> Result<(), Status> {
@@ -49,9 +59,17 @@ async fn backup_is_restored_only_where_that_is_safe() {
     lab.kill(1);
     wipe(&lab.data_dir(1));
     lab.run(1);
-    assert_refused(restore(&lab, 1, &file).await, Reason::RecoveryRefused, "still has the cluster's data");
+    assert_refused(
+        restore(&lab, 1, &file).await,
+        Reason::RecoveryRefused,
+        "still has the cluster's data",
+    );
     lab.kill(2);
-    assert_refused(restore(&lab, 1, &file[..file.len() - 1]).await, Reason::BackupUnusable, "damaged");
+    assert_refused(
+        restore(&lab, 1, &file[..file.len() - 1]).await,
+        Reason::BackupUnusable,
+        "damaged",
+    );
     let (summary, _) = lab.key.open_backup(&mut file.clone()).unwrap();
     let foreign = ClusterKey::generate().unwrap().seal_backup(summary, Vec::new()).unwrap();
     assert_refused(restore(&lab, 1, &foreign).await, Reason::BackupUnusable, "another key");
@@ -130,10 +148,14 @@ async fn scheduled_backups_are_rotated_and_failures_are_shown() {
     fs::remove_file(&dir).unwrap();
     fs::create_dir_all(&dir).unwrap();
     fs::write(dir.join("other.backup"), "").unwrap();
-    until("three backups", || async { (lab.log(1).matches("backed up").count() >= 3).then_some(()) }).await;
+    until("three backups", || async {
+        (lab.log(1).matches("backed up").count() >= 3).then_some(())
+    })
+    .await;
     assert_eq!(error().await, "");
     let files = || dir.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<_>>();
-    let kept = until("the rotation", || async { Some(files()).filter(|files| files.len() == 3) }).await;
+    let kept =
+        until("the rotation", || async { Some(files()).filter(|files| files.len() == 3) }).await;
     assert!(kept.contains(&dir.join("other.backup")));
     assert!(lab.data_dir(1).join("copy").exists());
     let newest = kept.iter().filter(|path| !path.ends_with("other.backup")).max().unwrap();

@@ -1,23 +1,25 @@
 //! Tests of the endpoint locations that schedulers stream to nodes.
 
-use crate::agent::{FakeAgent, hello, underlay};
-use crate::lab::{TEST_TIMEOUT, TestCluster, workload};
-use crate::migrations::{report, request, with_two_nodes};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Instant;
+
 use dray_model::DesiredState;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_proto::{internal, v1 as wire};
 use futures::future::join_all;
 use internal::agent_message::Message;
 use internal::endpoint_service_client::EndpointServiceClient;
-use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
-use std::time::Instant;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 use wire::migration_service_client::MigrationServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::{FakeAgent, hello, underlay};
+use crate::lab::{TEST_TIMEOUT, TestCluster, workload};
+use crate::migrations::{report, request, with_two_nodes};
 
 /// An address that no task or node has in these tests.
 const FREE: Ipv4Addr = Ipv4Addr::new(10, 88, 200, 1);
@@ -48,7 +50,8 @@ impl Subscriber {
     async fn until(&mut self, address: Ipv4Addr, node: Option<Ipv4Addr>) {
         while self.nodes.get(&address) != Some(&node) {
             let received = timeout(TEST_TIMEOUT, self.responses.message()).await;
-            let received = received.unwrap_or_else(|_| panic!("{address} at {node:?}: {:?}", self.nodes));
+            let received =
+                received.unwrap_or_else(|_| panic!("{address} at {node:?}: {:?}", self.nodes));
             self.nodes.extend(
                 EndpointUpdate::try_from(received.unwrap().expect("the stream ended unexpectedly"))
                     .unwrap()
@@ -69,12 +72,16 @@ async fn all_schedulers_publish_location_on_commit() {
     let mut followers = Vec::new();
     for scheduler in lab.ids() {
         let holder = format!("dray://node/node-{}", scheduler + 5);
-        let mut follower = Subscriber::connect(&lab, scheduler, &holder, follow([task, FREE])).await.unwrap();
+        let mut follower =
+            Subscriber::connect(&lab, scheduler, &holder, follow([task, FREE])).await.unwrap();
         follower.until(task, Some(underlay(1))).await;
         follower.until(FREE, None).await;
         followers.push(follower);
     }
-    MigrationServiceClient::new(lab.admin(lab.leader().await)).create_migration(request()).await.unwrap();
+    MigrationServiceClient::new(lab.admin(lab.leader().await))
+        .create_migration(request())
+        .await
+        .unwrap();
     target.until(|assignment| assignment.migrations.len() == 1).await;
     report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
     let restored = Instant::now();
@@ -101,7 +108,9 @@ async fn subscription_tracks_address_through_task_lifecycle() {
     let task = Ipv4Addr::from(u32::from(node) + 1);
     let follower = lab.follower().await;
     let mut follower =
-        Subscriber::connect(&lab, follower, "dray://node/node-9", follow([task, node])).await.unwrap();
+        Subscriber::connect(&lab, follower, "dray://node/node-9", follow([task, node]))
+            .await
+            .unwrap();
     follower.until(node, Some(underlay(1))).await;
     follower.until(task, None).await;
     let mut workloads = WorkloadServiceClient::new(lab.admin(lab.leader().await));
@@ -125,7 +134,11 @@ async fn subscription_tracks_address_through_task_lifecycle() {
         .delete_workload(wire::DeleteWorkloadRequest { name: "redis".into(), ..Default::default() })
         .await
         .unwrap();
-    agent.until(|assignment| assignment.tasks.values().all(|task| task.desired == DesiredState::Stop)).await;
+    agent
+        .until(|assignment| {
+            assignment.tasks.values().all(|task| task.desired == DesiredState::Stop)
+        })
+        .await;
     let stopped = internal::TaskReport {
         task: "redis-0".into(),
         epoch: 1,
@@ -133,7 +146,9 @@ async fn subscription_tracks_address_through_task_lifecycle() {
         since_ms: 1,
         ..Default::default()
     };
-    agent.send(Message::Report(internal::Report { tasks: vec![stopped], ..Default::default() })).await;
+    agent
+        .send(Message::Report(internal::Report { tasks: vec![stopped], ..Default::default() }))
+        .await;
     follower.until(task, None).await;
 }
 
@@ -142,7 +157,8 @@ async fn only_nodes_may_subscribe() {
     let lab = TestCluster::start();
     let leader = lab.leader().await;
     for holder in ["dray://user/admin", "dray://scheduler/1"] {
-        let refused = Subscriber::connect(&lab, leader, holder, follow([FREE])).await.err().unwrap();
+        let refused =
+            Subscriber::connect(&lab, leader, holder, follow([FREE])).await.err().unwrap();
         assert_eq!(refused.code(), Code::PermissionDenied, "{holder}");
     }
 }
@@ -151,16 +167,20 @@ async fn only_nodes_may_subscribe() {
 async fn leaderless_scheduler_serves_only_stale_subscribers() {
     let mut lab = TestCluster::start();
     let last = lab.follower().await;
-    let mut follower = Subscriber::connect(&lab, last, "dray://node/node-1", follow([FREE])).await.unwrap();
+    let mut follower =
+        Subscriber::connect(&lab, last, "dray://node/node-1", follow([FREE])).await.unwrap();
     follower.until(FREE, None).await;
     for id in lab.ids().into_iter().filter(|id| *id != last) {
         lab.kill(id);
     }
-    let ended = timeout(TEST_TIMEOUT, follower.responses.message()).await.expect("the stream should end");
+    let ended =
+        timeout(TEST_TIMEOUT, follower.responses.message()).await.expect("the stream should end");
     assert_eq!(ended.unwrap_err().code(), Code::Unavailable);
-    let refused = Subscriber::connect(&lab, last, "dray://node/node-1", follow([FREE])).await.err().unwrap();
+    let refused =
+        Subscriber::connect(&lab, last, "dray://node/node-1", follow([FREE])).await.err().unwrap();
     assert_eq!(refused.code(), Code::Unavailable);
     let stale_request = EndpointSubscription { allow_stale: true, ..follow([FREE]) };
-    let mut follower = Subscriber::connect(&lab, last, "dray://node/node-1", stale_request).await.unwrap();
+    let mut follower =
+        Subscriber::connect(&lab, last, "dray://node/node-1", stale_request).await.unwrap();
     follower.until(FREE, None).await;
 }

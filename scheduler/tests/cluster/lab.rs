@@ -1,5 +1,13 @@
 //! A test cluster of three real scheduler processes on loopback, with its own CA.
 
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::future::Future;
+use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
 use dray_api::Object;
 use dray_client::{Channel, Kind, Selection};
 use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
@@ -9,13 +17,6 @@ use dray_proto::status::Reason;
 use dray_proto::v1 as wire;
 use dray_scheduler::config::Timing;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::future::Future;
-use std::net::{SocketAddr, TcpListener};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic::{Response, Status};
 use wire::cluster_service_client::ClusterServiceClient;
@@ -98,14 +99,21 @@ impl TestCluster {
         self.status(id).await;
         self.add(id, through).await.unwrap();
         let votes = |one: &wire::SchedulerStatus| one.id == id && !one.learner;
-        until("the promotion", || async { self.status(id).await.schedulers.iter().any(votes).then_some(()) })
-            .await;
+        until("the promotion", || async {
+            self.status(id).await.schedulers.iter().any(votes).then_some(())
+        })
+        .await;
     }
 
     pub(crate) async fn add(&self, id: u64, through: u64) -> Result<wire::SchedulerStatus, Status> {
-        let request =
-            wire::AddSchedulerRequest { address: self.addresses[&id].to_string(), validate_only: false };
-        ClusterServiceClient::new(self.admin(through)).add_scheduler(request).await.map(Response::into_inner)
+        let request = wire::AddSchedulerRequest {
+            address: self.addresses[&id].to_string(),
+            validate_only: false,
+        };
+        ClusterServiceClient::new(self.admin(through))
+            .add_scheduler(request)
+            .await
+            .map(Response::into_inner)
     }
 
     pub(crate) async fn remove(
@@ -123,7 +131,10 @@ impl TestCluster {
     /// Waits until scheduler `id` responds, and returns its view of the cluster.
     pub(crate) async fn status(&self, id: u64) -> wire::Cluster {
         let ask = || async {
-            ClusterServiceClient::new(self.admin(id)).get_cluster(wire::GetClusterRequest {}).await.ok()
+            ClusterServiceClient::new(self.admin(id))
+                .get_cluster(wire::GetClusterRequest {})
+                .await
+                .ok()
         };
         until("a status", ask).await.into_inner()
     }
@@ -131,7 +142,8 @@ impl TestCluster {
     /// Waits until a scheduler exits by itself, and returns its exit code.
     pub(crate) async fn wait_for_exit(&mut self, id: u64) -> Option<i32> {
         let child = self.processes.get_mut(&id).unwrap();
-        let exit = until("a scheduler to exit", || std::future::ready(child.try_wait().unwrap())).await;
+        let exit =
+            until("a scheduler to exit", || std::future::ready(child.try_wait().unwrap())).await;
         self.processes.remove(&id);
         exit.code()
     }
@@ -141,7 +153,10 @@ impl TestCluster {
     }
 
     /// Sends a bootstrap request to scheduler `id`.
-    pub(crate) async fn bootstrap(&self, id: u64) -> Result<wire::BootstrapClusterResponse, Status> {
+    pub(crate) async fn bootstrap(
+        &self,
+        id: u64,
+    ) -> Result<wire::BootstrapClusterResponse, Status> {
         let answer = ClusterServiceClient::new(self.root(id))
             .bootstrap_cluster(wire::BootstrapClusterRequest::default())
             .await;
@@ -192,7 +207,8 @@ impl TestCluster {
         fs::write(self.path(&format!("{id}.toml")), text).unwrap();
     }
 
-    /// Returns the files of the certificate for a `dray://` URI, which is issued once for each cluster key.
+    /// Returns the files of the certificate for a `dray://` URI, which is issued once for each
+    /// cluster key.
     pub(crate) fn certificate(&self, uri: &str) -> CertificateFiles {
         static ISSUING: Mutex<()> = Mutex::new(());
         let (_issuing, name) = (ISSUING.lock(), uri.replace(['/', ':'], "_"));
@@ -207,7 +223,10 @@ impl TestCluster {
     /// Returns a channel to scheduler `id`, authenticated as the identity `uri`.
     pub(crate) fn channel_as(&self, uri: &str, id: u64) -> Channel {
         let credentials = Credentials::load(&self.certificate(uri)).unwrap();
-        credentials.channel_to(&self.addresses[&id].to_string(), ExpectedPeer::AnyScheduler).unwrap().into()
+        credentials
+            .channel_to(&self.addresses[&id].to_string(), ExpectedPeer::AnyScheduler)
+            .unwrap()
+            .into()
     }
 
     /// Returns a channel to scheduler `id`, authenticated as the user `admin`.
@@ -225,7 +244,8 @@ impl TestCluster {
 
     /// Creates or updates a user who may use certificates, and returns a new token.
     pub(crate) async fn put_user(&self, name: &str, roles: &[&str]) -> wire::CreateTokenResponse {
-        let mut users = wire::user_service_client::UserServiceClient::new(self.admin(self.leader().await));
+        let mut users =
+            wire::user_service_client::UserServiceClient::new(self.admin(self.leader().await));
         let spec = wire::UserSpec {
             roles: roles.iter().map(|&role| role.into()).collect(),
             allow_certificate: true,
@@ -238,7 +258,11 @@ impl TestCluster {
 
     /// Starts a scheduler's process.
     pub(crate) fn run(&mut self, id: u64) {
-        let log = File::options().create(true).append(true).open(self.path(&format!("{id}.log"))).unwrap();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.path(&format!("{id}.log")))
+            .unwrap();
         let child = Command::new(env!("CARGO_BIN_EXE_dray-scheduler"))
             .arg("--config")
             .arg(self.path(&format!("{id}.toml")))
@@ -271,8 +295,15 @@ impl TestCluster {
 
     /// Returns a scheduler's peak resident memory (`VmHWM`).
     pub(crate) fn peak_memory_kib(&self, id: u64) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.processes[&id].id())).unwrap();
-        status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap().parse().unwrap()
+        let status =
+            fs::read_to_string(format!("/proc/{}/status", self.processes[&id].id())).unwrap();
+        status
+            .split_whitespace()
+            .skip_while(|word| *word != "VmHWM:")
+            .nth(1)
+            .unwrap()
+            .parse()
+            .unwrap()
     }
 
     /// Returns a scheduler's log output so far.
@@ -284,8 +315,9 @@ impl TestCluster {
     pub(crate) async fn leader(&self) -> u64 {
         until("a leader", || async {
             for id in self.processes.keys() {
-                let answer =
-                    ClusterServiceClient::new(self.admin(*id)).get_cluster(wire::GetClusterRequest {}).await;
+                let answer = ClusterServiceClient::new(self.admin(*id))
+                    .get_cluster(wire::GetClusterRequest {})
+                    .await;
                 let Ok(answer) = answer else { continue };
                 let schedulers = answer.into_inner().schedulers;
                 let leader = schedulers.iter().find(|s| s.leader && s.reachable).map(|s| s.id);
@@ -320,7 +352,11 @@ impl Drop for TestCluster {
 }
 
 #[track_caller]
-pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, reason: Reason, text: &str) {
+pub(crate) fn assert_refused<T: std::fmt::Debug>(
+    result: Result<T, Status>,
+    reason: Reason,
+    text: &str,
+) {
     let refusal = result.unwrap_err();
     assert!(Reason::of(&refusal) == Some(reason) && refusal.message().contains(text), "{refusal}");
 }
@@ -330,7 +366,10 @@ pub(crate) fn free_address() -> SocketAddr {
 }
 
 /// Polls until `ask` returns `Some`. Panics after `TEST_TIMEOUT`.
-pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
+pub(crate) async fn until<T, F: Future<Output = Option<T>>>(
+    what: &str,
+    mut poll: impl FnMut() -> F,
+) -> T {
     let started = Instant::now();
     loop {
         if let Some(answer) = poll().await {
@@ -343,10 +382,14 @@ pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut poll
 
 /// Builds an apply request for a minimal Redis workload.
 pub(crate) fn workload(name: &str, replicas: u32) -> wire::ApplyWorkloadRequest {
-    let container = wire::Container { name: "main".into(), image: "redis:7".into(), ..Default::default() };
+    let container =
+        wire::Container { name: "main".into(), image: "redis:7".into(), ..Default::default() };
     let template = wire::Template { containers: vec![container], ..Default::default() };
-    let spec =
-        wire::WorkloadSpec { replicas: Some(replicas), template: Some(template), ..Default::default() };
+    let spec = wire::WorkloadSpec {
+        replicas: Some(replicas),
+        template: Some(template),
+        ..Default::default()
+    };
     let workload = wire::Workload { spec: Some(spec), ..wire::Workload::named(name) };
     wire::ApplyWorkloadRequest { workload: Some(workload), ..Default::default() }
 }

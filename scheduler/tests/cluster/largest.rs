@@ -14,8 +14,8 @@ use wire::workload_service_client::WorkloadServiceClient;
 use crate::agent::FakeAgent;
 use crate::lab::{TestCluster, workload};
 
-/// Lines of `FIELD | PLACE | YAML`. The place is a kind, or a part of a workload. The YAML's `<ITEM>` is repeated, with
-/// its number for `#`.
+/// Lines of `FIELD | PLACE | YAML`. The place is a kind, or a part of a workload. The YAML's
+/// `<ITEM>` is repeated, with its number for `#`.
 const SAMPLES: &str = include_str!("largest.txt");
 /// The search ends here for a set, which absorbs any number of equal items.
 const ITEMS_MAX: usize = 1 << 15;
@@ -52,7 +52,8 @@ impl Sample {
             format!("{yaml} kind: {}", self.place)
         } else {
             format!(
-                "kind: Workload, spec: {{{spec} template: {{{template} containers: [{{{container} image: app}}]}}}}"
+                "kind: Workload, spec: {{{spec} template: {{{template} containers: [{{{container} \
+                 image: app}}]}}}}"
             )
         };
         format!("{{apiVersion: dray/v1, metadata: {{{metadata} name: {}}}, {body}}}", self.name())
@@ -121,7 +122,11 @@ async fn largest_objects_reach_schedulers_nodes_and_clients() {
     agent.heartbeat(1).await.unwrap();
     agent
         .until(|assignment| {
-            assignment.tasks.keys().filter(|task| task.workload.as_str() == "container-args").count()
+            assignment
+                .tasks
+                .keys()
+                .filter(|task| task.workload.as_str() == "container-args")
+                .count()
                 == REPLICAS
         })
         .await;
@@ -166,7 +171,10 @@ async fn large_catalog_is_sent_in_parts() {
     assert_eq!(catalog(&lab, 1).await.len(), WORKLOADS);
 }
 
-async fn apply(channel: &Channel, manifests: String) -> Result<Vec<wire::ApplyResponse>, tonic::Status> {
+async fn apply(
+    channel: &Channel,
+    manifests: String,
+) -> Result<Vec<wire::ApplyResponse>, tonic::Status> {
     let request = wire::ApplyRequest { manifests, ..Default::default() };
     ApplyServiceClient::new(channel.clone()).apply(request).await?.into_inner().try_collect().await
 }
@@ -175,7 +183,8 @@ async fn all_names<K: Kind>(channel: &Channel) -> Vec<String> {
     let mut names = Vec::new();
     let mut token = String::new();
     loop {
-        let page = K::list(channel.clone(), Selection::default(), token).await.unwrap().into_inner();
+        let page =
+            K::list(channel.clone(), Selection::default(), token).await.unwrap().into_inner();
         names.extend(crate::lab::names(&page.0));
         token = page.1;
         if token.is_empty() {

@@ -1,7 +1,5 @@
 //! Tests that unauthenticated clients and malicious nodes can't exhaust a scheduler's resources.
 
-use crate::agent::FakeAgent;
-use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, until, workload};
 use dray_pki::accept::HANDSHAKES_PER_ADDRESS;
 use dray_proto::{internal, v1 as wire};
 use futures::FutureExt;
@@ -12,6 +10,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::FakeAgent;
+use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, until, workload};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_proposal_from_node_is_rejected_unread() {

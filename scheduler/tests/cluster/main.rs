@@ -47,7 +47,8 @@ async fn write_via_follower_survives_leader_crash() {
     println!("next write succeeded {:?} after the leader was killed", started.elapsed());
     assert_eq!(workload_names(lab.admin(follower)).await, ["nginx", "redis"]);
     lab.run(leader);
-    lab::until("the old leader", || async { list::<wire::Node>(lab.admin(leader)).await.ok() }).await;
+    lab::until("the old leader", || async { list::<wire::Node>(lab.admin(leader)).await.ok() })
+        .await;
     assert_eq!(workload_names(lab.admin(leader)).await, ["nginx", "redis"]);
 }
 

@@ -1,18 +1,20 @@
 //! Schedulers are added, removed and moved while the cluster runs.
 
-use crate::lab::{
-    TEST_TIMEOUT, TestCluster, assert_refused, free_address, list, until, workload, workload_names,
-};
-use crate::operator_errors::copy;
+use std::fs;
+use std::time::Duration;
+
 use dray_proto::internal::raft_service_client::RaftServiceClient;
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
 use futures::stream;
-use std::fs;
-use std::time::Duration;
 use tokio_stream::StreamExt as _;
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::lab::{
+    TEST_TIMEOUT, TestCluster, assert_refused, free_address, list, until, workload, workload_names,
+};
+use crate::operator_errors::copy;
 
 async fn apply(lab: &TestCluster, through: u64, name: &str) {
     WorkloadServiceClient::new(lab.admin(through)).apply_workload(workload(name, 0)).await.unwrap();
@@ -28,7 +30,8 @@ async fn every_scheduler_is_replaced_without_a_failed_write() {
         let leader = lab.leader().await;
         lab.join(new, leader).await;
         // The leader leaves if it is one of the first three.
-        let old = lab.running().into_iter().filter(|id| *id <= 3).max_by_key(|id| *id == leader).unwrap();
+        let old =
+            lab.running().into_iter().filter(|id| *id <= 3).max_by_key(|id| *id == leader).unwrap();
         let batch: Vec<_> = (0..20).map(|number| format!("w{new}-{number:02}")).collect();
         let write = async {
             for name in &batch {
@@ -54,8 +57,8 @@ async fn removal_ends_an_open_raft_stream() {
     let mut lab = TestCluster::start();
     lab.kill(3);
     let mut client = RaftServiceClient::new(lab.channel_as("dray://scheduler/3", 1));
-    let frames =
-        stream::repeat(internal::RaftFrame { message: vec![1].into() }).throttle(Duration::from_millis(10));
+    let frames = stream::repeat(internal::RaftFrame { message: vec![1].into() })
+        .throttle(Duration::from_millis(10));
     let remove = async {
         apply(&lab, 1, "meanwhile").await;
         lab.remove(3, 1).await.unwrap();
@@ -102,7 +105,11 @@ async fn unsafe_changes_are_refused() {
     assert_refused(lab.remove(2, 1).await, Reason::MembershipRefused, "would lose the quorum");
     lab.remove(3, 1).await.unwrap();
     assert_refused(lab.add(3, 1).await, Reason::MembershipRefused, "IDs are never reused");
-    assert_refused(lab.bootstrap(3).await, Reason::BootstrapRefused, "has contacted this scheduler");
+    assert_refused(
+        lab.bootstrap(3).await,
+        Reason::BootstrapRefused,
+        "has contacted this scheduler",
+    );
     let force = wire::BootstrapClusterRequest { force: true, validate_only: false };
     ClusterServiceClient::new(lab.root(3)).bootstrap_cluster(force).await.unwrap();
     assert_refused(lab.add(3, 1).await, Reason::MembershipRefused, "belongs to cluster");
@@ -155,8 +162,9 @@ async fn schedulers_change_their_addresses() {
     lab.add(3, 1).await.unwrap();
     until("all addresses to be in the log", || async {
         let events = list::<wire::Event>(lab.admin(3)).await.ok()?;
-        let is_logged =
-            |address: &std::net::SocketAddr| events.iter().any(|e| e.message.ends_with(&address.to_string()));
+        let is_logged = |address: &std::net::SocketAddr| {
+            events.iter().any(|e| e.message.ends_with(&address.to_string()))
+        };
         lab.addresses.values().all(is_logged).then_some(())
     })
     .await;

@@ -1,19 +1,22 @@
 //! Tests of the migration API: preflight blockers, progress and completion.
 
-use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, get, list, until, workload};
-use crate::relays::FakePeer;
+use std::net::TcpListener;
+use std::time::Duration;
+
 use dray_client::Channel;
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::{internal, v1 as wire};
 use internal::agent_message::Message;
-use std::net::TcpListener;
-use std::time::Duration;
 use wire::MigrationPhase::{Committed, PreCopy, Prepared, Requested, Reserved, Restored};
 use wire::migration_service_client::MigrationServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
-/// Starts a cluster with two nodes that support dirty page tracking, and a task running on the first.
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, get, list, until, workload};
+use crate::relays::FakePeer;
+
+/// Starts a cluster with two nodes that support dirty page tracking, and a task running on the
+/// first.
 pub(crate) async fn with_two_nodes() -> (TestCluster, FakeAgent, FakeAgent) {
     let lab = TestCluster::start();
     let source = FakePeer::default().serve(&lab, "node-1").await;
@@ -21,16 +24,24 @@ pub(crate) async fn with_two_nodes() -> (TestCluster, FakeAgent, FakeAgent) {
 }
 
 /// Like `with_two_nodes`, with a custom `Hello` for the source node.
-async fn with_source(lab: TestCluster, source: internal::Hello) -> (TestCluster, FakeAgent, FakeAgent) {
+async fn with_source(
+    lab: TestCluster,
+    source: internal::Hello,
+) -> (TestCluster, FakeAgent, FakeAgent) {
     let able = |hello: internal::Hello| {
         let dirty_tracking = vec![wire::DirtyTracking::WriteProtect.into()];
-        let capabilities =
-            wire::NodeCapabilities { dirty_tracking, ..hello.capabilities.clone().unwrap_or_default() };
+        let capabilities = wire::NodeCapabilities {
+            dirty_tracking,
+            ..hello.capabilities.clone().unwrap_or_default()
+        };
         internal::Hello { capabilities: Some(capabilities), ..hello }
     };
     let mut source = FakeAgent::attach_with(&lab, able(source)).await;
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader))
+        .apply_workload(workload("redis", 1))
+        .await
+        .unwrap();
     // A node without a heartbeat for 400 ms gets no tasks.
     source.heartbeat(0).await.unwrap();
     source.until(|assignment| assignment.tasks.len() == 1).await;
@@ -52,7 +63,11 @@ pub(crate) fn request() -> wire::CreateMigrationRequest {
 
 fn preflight() -> wire::PreflightMigrationRequest {
     let policy = wire::MigrationPolicy { downtime_budget: from_ms(70), ..Default::default() };
-    wire::PreflightMigrationRequest { task: "redis-0".into(), policy: Some(policy), ..Default::default() }
+    wire::PreflightMigrationRequest {
+        task: "redis-0".into(),
+        policy: Some(policy),
+        ..Default::default()
+    }
 }
 
 pub(crate) async fn report(agent: &FakeAgent, side: wire::Side, milestone: internal::Milestone) {
@@ -62,12 +77,15 @@ pub(crate) async fn report(agent: &FakeAgent, side: wire::Side, milestone: inter
         milestone: milestone.into(),
         ..Default::default()
     };
-    agent.send(Message::Report(internal::Report { migrations: vec![report], ..Default::default() })).await;
+    agent
+        .send(Message::Report(internal::Report { migrations: vec![report], ..Default::default() }))
+        .await;
 }
 
 async fn progress(agent: &FakeAgent, round: u32) {
     let progress = wire::TransferStatus { round, remaining_bytes: 4096, ..Default::default() };
-    let migrations = vec![internal::MigrationProgress { migration: "m-1".into(), progress: Some(progress) }];
+    let migrations =
+        vec![internal::MigrationProgress { migration: "m-1".into(), progress: Some(progress) }];
     agent.send(Message::Progress(internal::TransferProgress { migrations })).await;
 }
 
@@ -102,7 +120,10 @@ async fn preflight_combines_scheduler_and_source_findings() {
     assert_eq!(answer.findings[0].severity(), wire::Severity::Blocker);
     assert_eq!(answer.findings[0].message, "task redis-0 is already on node-1");
     let unknown = wire::PreflightMigrationRequest { task: "redis-9".into(), ..preflight() };
-    assert_eq!(client.preflight_migration(unknown).await.unwrap_err().code(), tonic::Code::NotFound);
+    assert_eq!(
+        client.preflight_migration(unknown).await.unwrap_err().code(),
+        tonic::Code::NotFound
+    );
     let migrations = list::<wire::Migration>(lab.admin(lab.leader().await)).await.unwrap();
     assert!(migrations.is_empty(), "a preflight must not create a migration");
 }
@@ -118,7 +139,10 @@ async fn unreachable_source_is_a_blocker() {
     let [finding] = answer.findings.as_slice() else { panic!("{:?}", answer.findings) };
     assert_eq!(finding.severity(), wire::Severity::Blocker);
     let expected_prefix = "node-1 failed to inspect the task, so a migration cannot start: ";
-    assert!(finding.message.starts_with(expected_prefix) && answer.estimate.is_none(), "{finding:?}");
+    assert!(
+        finding.message.starts_with(expected_prefix) && answer.estimate.is_none(),
+        "{finding:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,11 +151,16 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
     let follower = lab.follower().await;
     let mut client = MigrationServiceClient::new(lab.admin(follower));
     client.create_migration(request()).await.unwrap();
-    let mut watch =
-        client.watch_migrations(wire::WatchMigrationsRequest::default()).await.unwrap().into_inner();
+    let mut watch = client
+        .watch_migrations(wire::WatchMigrationsRequest::default())
+        .await
+        .unwrap()
+        .into_inner();
     target.until(|assignment| assignment.migrations.len() == 1).await;
     report(&target, wire::Side::Target, internal::Milestone::Prepared).await;
-    source.until(|a| a.migrations.values().any(|m| m.phase == dray_model::MigrationPhase::Prepared)).await;
+    source
+        .until(|a| a.migrations.values().any(|m| m.phase == dray_model::MigrationPhase::Prepared))
+        .await;
     report(&source, wire::Side::Source, internal::Milestone::PreCopy).await;
     // Progress reported before the transfer has started is discarded.
     until("the transfer", || async {
@@ -169,7 +198,8 @@ async fn progress_is_visible_on_all_schedulers_until_commit() {
         (now.phase() == Committed && now.progress.is_none()).then_some(())
     })
     .await;
-    let phases: Vec<_> = migration(lab.admin(follower)).await.history.iter().map(|t| t.phase()).collect();
+    let phases: Vec<_> =
+        migration(lab.admin(follower)).await.history.iter().map(|t| t.phase()).collect();
     assert_eq!(
         phases,
         [Requested, Reserved, Prepared, PreCopy, wire::MigrationPhase::Frozen, Restored, Committed]

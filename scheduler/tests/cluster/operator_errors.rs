@@ -1,15 +1,17 @@
 //! Tests of operator errors: wiped disks and stale data directories. Each is rejected
 //! with a specific error, and no acknowledged write is lost.
 
-use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, until, workload, workload_names};
-use dray_proto::status::Reason;
-use dray_proto::{internal, v1 as wire};
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
+
+use dray_proto::status::Reason;
+use dray_proto::{internal, v1 as wire};
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, until, workload, workload_names};
 
 pub(crate) fn wipe(dir: &Path) {
     fs::remove_dir_all(dir).unwrap();
@@ -49,12 +51,20 @@ async fn wiped_scheduler_cannot_vote() {
     for id in [1, 2] {
         lab.run(id);
     }
-    wait_for_log(&lab, 2, &format!("ignoring Raft messages from cluster {}", created.cluster_id), 1).await;
+    wait_for_log(
+        &lab,
+        2,
+        &format!("ignoring Raft messages from cluster {}", created.cluster_id),
+        1,
+    )
+    .await;
     // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(lab.status(1).await.schedulers.iter().all(|one| !one.leader));
-    let refused =
-        WorkloadServiceClient::new(lab.admin(2)).apply_workload(workload("other", 0)).await.unwrap_err();
+    let refused = WorkloadServiceClient::new(lab.admin(2))
+        .apply_workload(workload("other", 0))
+        .await
+        .unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::NotBootstrapped));
 
     lab.run(3);
@@ -77,8 +87,12 @@ async fn follower_with_stale_disk_is_quarantined() {
     let follower = lab.follower().await;
     copy(&lab.data_dir(follower), &lab.path("old"));
     for name in ["a", "b"] {
-        // The follower responds only once it has the entry, and by then it has acknowledged the previous one.
-        WorkloadServiceClient::new(lab.admin(follower)).apply_workload(workload(name, 0)).await.unwrap();
+        // The follower responds only once it has the entry, and by then it has acknowledged the
+        // previous one.
+        WorkloadServiceClient::new(lab.admin(follower))
+            .apply_workload(workload(name, 0))
+            .await
+            .unwrap();
     }
     lab.kill(follower);
     copy(&lab.path("old"), &lab.data_dir(follower));
@@ -87,7 +101,10 @@ async fn follower_with_stale_disk_is_quarantined() {
         wait_for_log(&lab, follower, "its data directory is an outdated copy", start).await;
         lab.kill(follower);
     }
-    assert!(lab.data_dir(follower).join("quarantine").exists() && !lab.log(follower).contains("panicked"));
+    assert!(
+        lab.data_dir(follower).join("quarantine").exists()
+            && !lab.log(follower).contains("panicked")
+    );
     assert_eq!(workload_names(lab.admin(leader)).await, ["a", "b"]);
 }
 
@@ -98,23 +115,37 @@ async fn node_ahead_of_log_holds_cluster_once_per_term() {
     let position = FakeAgent::attach(&lab, "node-1").await.welcome.position.unwrap();
     let claim = async |node: &str, seen| {
         let hello = internal::Hello { seen: Some(seen), ..hello(node) };
-        FakeAgent::attach_as(&lab, leader, &format!("dray://node/{node}"), hello).await.err().unwrap()
+        FakeAgent::attach_as(&lab, leader, &format!("dray://node/{node}"), hello)
+            .await
+            .err()
+            .unwrap()
     };
     let ahead = internal::LogPosition { index: position.index + 1_000, ..position };
     let foreign = claim("node-3", internal::LogPosition { cluster: 7, ..position }).await;
-    assert!(foreign.message().contains("the node belongs to cluster 0000000000000007"), "{foreign}");
+    assert!(
+        foreign.message().contains("the node belongs to cluster 0000000000000007"),
+        "{foreign}"
+    );
     claim("node-1", ahead).await;
     assert_eq!(lab.status(leader).await.hold, None, "neither claim should put the cluster on hold");
 
     claim("node-2", ahead).await;
-    assert_eq!(lab.status(leader).await.hold.unwrap().nodes, [("node-2".into(), ahead.index)].into());
-    let refused =
-        WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("a", 0)).await.unwrap_err();
+    assert_eq!(
+        lab.status(leader).await.hold.unwrap().nodes,
+        [("node-2".into(), ahead.index)].into()
+    );
+    let refused = WorkloadServiceClient::new(lab.admin(leader))
+        .apply_workload(workload("a", 0))
+        .await
+        .unwrap_err();
     assert_eq!(Reason::of(&refused), Some(Reason::ClusterOnHold));
     assert_eq!(Reason::of(&claim("node-1", position).await), Some(Reason::ClusterOnHold));
 
     ClusterServiceClient::new(lab.admin(leader))
-        .resume_cluster(wire::ResumeClusterRequest { ignore_missing_nodes: true, ..Default::default() })
+        .resume_cluster(wire::ResumeClusterRequest {
+            ignore_missing_nodes: true,
+            ..Default::default()
+        })
         .await
         .unwrap();
     claim("node-2", internal::LogPosition { generation: 2, ..ahead }).await;

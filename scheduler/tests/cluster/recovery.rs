@@ -1,6 +1,5 @@
 //! Tests of lagging followers, log compaction and corruption, and watches across a compaction.
 
-use crate::lab::{TestCluster, get, labeled, until, workload};
 use dray_api::Object;
 use dray_client::Channel;
 use dray_proto::status::Reason;
@@ -10,13 +9,18 @@ use tonic::Code;
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
+use crate::lab::{TestCluster, get, labeled, until, workload};
+
 /// Writes more log entries than are retained behind a snapshot.
 async fn write_many_entries(channel: Channel) {
     let writers = (0..32).map(|writer| {
         let mut client = WorkloadServiceClient::new(channel.clone());
         tokio::spawn(async move {
             for n in 0..100 {
-                client.apply_workload(labeled(&format!("w{writer}"), "n", &n.to_string())).await.unwrap();
+                client
+                    .apply_workload(labeled(&format!("w{writer}"), "n", &n.to_string()))
+                    .await
+                    .unwrap();
             }
         })
     });
@@ -26,8 +30,10 @@ async fn write_many_entries(channel: Channel) {
 }
 
 async fn applied(lab: &TestCluster, at: u64, id: u64) -> u64 {
-    let status =
-        ClusterServiceClient::new(lab.admin(at)).get_cluster(wire::GetClusterRequest {}).await.unwrap();
+    let status = ClusterServiceClient::new(lab.admin(at))
+        .get_cluster(wire::GetClusterRequest {})
+        .await
+        .unwrap();
     status.into_inner().schedulers.iter().find(|scheduler| scheduler.id == id).unwrap().applied
 }
 
@@ -58,7 +64,10 @@ async fn lagging_follower_catches_up_from_snapshot() {
     let request = wire::WatchWorkloadsRequest { after_index: 2, ..Default::default() };
     let mut watch = client.watch_workloads(request).await.unwrap().into_inner();
     let compacted = watch.next().await.unwrap().unwrap_err();
-    assert_eq!((compacted.code(), Reason::of(&compacted)), (Code::OutOfRange, Some(Reason::Compacted)));
+    assert_eq!(
+        (compacted.code(), Reason::of(&compacted)),
+        (Code::OutOfRange, Some(Reason::Compacted))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

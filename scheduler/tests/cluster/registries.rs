@@ -1,15 +1,16 @@
 //! Tests of the stored settings of container registries.
 
-use crate::api::reason;
-use crate::calls::{check_reads, live_node};
-use crate::lab::{TestCluster, get};
-use crate::relays::{Boxed, FakePeer, not_implemented};
 use dray_api::Object;
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
 use internal::node_image_service_server::NodeImageService;
 use tonic::{Request, Response, Status};
 use wire::registry_service_client::RegistryServiceClient;
+
+use crate::api::reason;
+use crate::calls::{check_reads, live_node};
+use crate::lab::{TestCluster, get};
+use crate::relays::{Boxed, FakePeer, not_implemented};
 
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -21,11 +22,17 @@ impl NodeImageService for FakePeer {
     type ExportStream = Boxed<wire::Chunk>;
 
     /// Accepts any settings.
-    async fn check(&self, _: Request<wire::RegistrySettings>) -> Reply<wire::LoginRegistryResponse> {
+    async fn check(
+        &self,
+        _: Request<wire::RegistrySettings>,
+    ) -> Reply<wire::LoginRegistryResponse> {
         Ok(Response::new(wire::LoginRegistryResponse::default()))
     }
 
-    async fn fetch_blob(&self, _: Request<internal::DigestRequest>) -> Reply<Self::FetchBlobStream> {
+    async fn fetch_blob(
+        &self,
+        _: Request<internal::DigestRequest>,
+    ) -> Reply<Self::FetchBlobStream> {
         not_implemented()
     }
 
@@ -37,7 +44,10 @@ impl NodeImageService for FakePeer {
         not_implemented()
     }
 
-    async fn search(&self, _: Request<internal::NodeSearchRequest>) -> Reply<wire::SearchImagesResponse> {
+    async fn search(
+        &self,
+        _: Request<internal::NodeSearchRequest>,
+    ) -> Reply<wire::SearchImagesResponse> {
         not_implemented()
     }
 
@@ -68,7 +78,10 @@ async fn registry_is_found_under_any_spelling() {
     let username = "ann".into();
     let password = "hunter2".into();
     let settings = Some(wire::RegistrySettings { host, username, password, ..Default::default() });
-    client.login_registry(wire::LoginRegistryRequest { settings, ..Default::default() }).await.unwrap();
+    client
+        .login_registry(wire::LoginRegistryRequest { settings, ..Default::default() })
+        .await
+        .unwrap();
     check_reads::<wire::Registry>(&admin, "registry.example.com").await;
     let found = get::<wire::Registry>(admin.clone(), SPELLING).await.unwrap();
     assert_eq!(found.name(), "registry.example.com");

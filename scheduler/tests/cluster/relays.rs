@@ -1,7 +1,9 @@
 //! Tests of the RPCs that a scheduler relays to node agents.
 
-use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, get, list, until, workload};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use dray_api::Object;
 use dray_pki::tls::Credentials;
 use dray_proto::status::{Reason, violations};
@@ -9,9 +11,6 @@ use dray_proto::time::from_ms;
 use dray_proto::{internal, v1 as wire};
 use internal::node_image_service_server::NodeImageServiceServer;
 use internal::peer_service_server::{PeerService, PeerServiceServer};
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,6 +26,9 @@ use wire::image_service_client::ImageServiceClient;
 use wire::import_checkpoint_request::Message as CheckpointMessage;
 use wire::import_image_request::Message as ImageMessage;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, get, list, until, workload};
 
 pub(crate) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -51,7 +53,8 @@ impl FakePeer {
 
     /// Starts serving as node `name`, and returns a `Hello` that advertises the server's address.
     pub(crate) async fn serve(&self, lab: &TestCluster, name: &str) -> internal::Hello {
-        let credentials = Credentials::load(&lab.certificate(&format!("dray://node/{name}"))).unwrap();
+        let credentials =
+            Credentials::load(&lab.certificate(&format!("dray://node/{name}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer_address = listener.local_addr().unwrap().to_string();
         let mut server = Server::builder();
@@ -95,7 +98,10 @@ impl PeerService for FakePeer {
             message: "a debugger is attached".into(),
         };
         let estimate = wire::MigrationEstimate { memory_bytes: 4096, ..Default::default() };
-        Ok(Response::new(internal::PreflightResponse { findings: vec![blocker], estimate: Some(estimate) }))
+        Ok(Response::new(internal::PreflightResponse {
+            findings: vec![blocker],
+            estimate: Some(estimate),
+        }))
     }
 
     async fn offer(
@@ -269,7 +275,9 @@ impl PeerService for FakePeer {
                 size_bytes += chunk.len() as u64;
             }
         }
-        let spec = dray_api::manifest::check_workload(workload("redis", 1).workload.unwrap()).unwrap().spec;
+        let spec = dray_api::manifest::check_workload(workload("redis", 1).workload.unwrap())
+            .unwrap()
+            .spec;
         let subject = serde_json::json!({ "task": "redis-0", "labels": {}, "spec": spec, "revision": 1, "ip": "10.88.0.9" });
         let file = wire::CheckpointFile { digest: "sha256:c".into(), size_bytes, at: from_ms(1) };
         Ok(Response::new(internal::StoredCheckpoint {
@@ -280,7 +288,10 @@ impl PeerService for FakePeer {
     }
 
     /// Sends one log line, then stays open until the client disconnects.
-    async fn logs(&self, _: Request<wire::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
+    async fn logs(
+        &self,
+        _: Request<wire::LogsRequest>,
+    ) -> Result<Response<Self::LogsStream>, Status> {
         let open = self.opened();
         let line = wire::LogLine { text: b"hello".to_vec().into(), ..Default::default() };
         let first = tokio_stream::once(Ok(wire::LogsResponse { lines: vec![line], read: None }));
@@ -300,8 +311,9 @@ impl PeerService for FakePeer {
             Forwarded::Start(start) => format!("{}:{}", start.to, start.port).into(),
             Forwarded::Data(data) => data,
         };
-        let echoes =
-            request.into_inner().map(move |request| Ok(wire::ForwardResponse { data: echo(request?) }));
+        let echoes = request
+            .into_inner()
+            .map(move |request| Ok(wire::ForwardResponse { data: echo(request?) }));
         Ok(Response::new(Box::pin(echoes)))
     }
 
@@ -318,13 +330,17 @@ impl PeerService for FakePeer {
             while let Ok(Some(message)) = input.message().await {
                 if let Some(Input::Stdin(bytes)) = message.message {
                     // Like `yes`, which ends only when the call is cancelled.
-                    let flood = wire::ExecResponse { message: Some(Output::Stdout(vec![0; 1 << 20].into())) };
+                    let flood = wire::ExecResponse {
+                        message: Some(Output::Stdout(vec![0; 1 << 20].into())),
+                    };
                     while bytes == "yes" && output.send(Ok(flood.clone())).await.is_ok() {}
-                    let _ =
-                        output.send(Ok(wire::ExecResponse { message: Some(Output::Stdout(bytes)) })).await;
+                    let _ = output
+                        .send(Ok(wire::ExecResponse { message: Some(Output::Stdout(bytes)) }))
+                        .await;
                 }
             }
-            let _ = output.send(Ok(wire::ExecResponse { message: Some(Output::ExitCode(7)) })).await;
+            let _ =
+                output.send(Ok(wire::ExecResponse { message: Some(Output::ExitCode(7)) })).await;
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
     }
@@ -336,7 +352,10 @@ async fn with_task() -> (TestCluster, FakePeer, FakeAgent) {
     let peer = FakePeer::default();
     let mut agent = FakeAgent::attach_with(&lab, peer.serve(&lab, "node-1").await).await;
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader))
+        .apply_workload(workload("redis", 1))
+        .await
+        .unwrap();
     // A node without a heartbeat for half a second gets no tasks.
     agent.heartbeat(1).await.unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
@@ -344,7 +363,8 @@ async fn with_task() -> (TestCluster, FakePeer, FakeAgent) {
 }
 
 fn start(task: &str) -> wire::ExecRequest {
-    let start = wire::ExecStart { task: task.into(), command: vec!["cat".into()], ..Default::default() };
+    let start =
+        wire::ExecStart { task: task.into(), command: vec!["cat".into()], ..Default::default() };
     wire::ExecRequest { message: Some(Input::Start(start)) }
 }
 
@@ -375,7 +395,8 @@ async fn exec_is_bidirectional_and_closes_with_either_side() {
 async fn revocation_ends_the_exec_of_a_client_that_does_not_read() {
     let (lab, peer, _agent) = with_task().await;
     lab.put_user("ann", &["operator"]).await;
-    let mut client = ContainerServiceClient::new(lab.channel_as("dray://user/ann", lab.follower().await));
+    let mut client =
+        ContainerServiceClient::new(lab.channel_as("dray://user/ann", lab.follower().await));
     let (input, messages) = mpsc::channel(4);
     input.send(start("redis-0")).await.unwrap();
     let _unread = client.exec(ReceiverStream::new(messages)).await.unwrap();
@@ -390,9 +411,12 @@ async fn forward_resolves_an_address_and_relays_data() {
     let (lab, _peer, _agent) = with_task().await;
     let channel = lab.admin(lab.follower().await);
     let to = get::<wire::Task>(channel.clone(), "redis-0").await.unwrap().ip;
-    let messages = [Forwarded::Start(wire::ForwardStart { to, port: 6379 }), Forwarded::Data("ping".into())];
-    let input = tokio_stream::iter(messages.map(|message| wire::ForwardRequest { message: Some(message) }));
-    let mut output = ContainerServiceClient::new(channel).forward(input).await.unwrap().into_inner();
+    let messages =
+        [Forwarded::Start(wire::ForwardStart { to, port: 6379 }), Forwarded::Data("ping".into())];
+    let input =
+        tokio_stream::iter(messages.map(|message| wire::ForwardRequest { message: Some(message) }));
+    let mut output =
+        ContainerServiceClient::new(channel).forward(input).await.unwrap().into_inner();
     for data in ["redis-0:6379", "ping"] {
         assert_eq!(output.message().await.unwrap().unwrap().data, data);
     }
@@ -419,13 +443,24 @@ async fn imported_image_is_listed_immediately() {
     let (lab, _peer, _agent) = with_task().await;
     let channel = lab.admin(lab.follower().await);
     let mut client = ImageServiceClient::new(channel.clone());
-    let chunk = || wire::ImportImageRequest { message: Some(ImageMessage::Chunk(vec![1; 1 << 20].into())) };
-    let start =
-        wire::ImportImageRequest { message: Some(ImageMessage::Start(wire::ImportImageStart::default())) };
+    let chunk =
+        || wire::ImportImageRequest { message: Some(ImageMessage::Chunk(vec![1; 1 << 20].into())) };
+    let start = wire::ImportImageRequest {
+        message: Some(ImageMessage::Start(wire::ImportImageStart::default())),
+    };
     let archive = tokio_stream::iter([start, chunk(), chunk(), chunk()]);
     let image = client.import_image(archive).await.unwrap().into_inner().items.remove(0);
-    assert_eq!((image.name(), image.nodes.as_slice()), ("size:3145728", &["node-1".to_owned()][..]));
-    assert!(list::<wire::Image>(channel).await.unwrap().iter().any(|known| known.name() == image.name()));
+    assert_eq!(
+        (image.name(), image.nodes.as_slice()),
+        ("size:3145728", &["node-1".to_owned()][..])
+    );
+    assert!(
+        list::<wire::Image>(channel)
+            .await
+            .unwrap()
+            .iter()
+            .any(|known| known.name() == image.name())
+    );
     let delete = |name: &str| wire::DeleteImageRequest { name: name.into(), ..Default::default() };
     assert_eq!(client.delete_image(delete(image.name())).await.unwrap().into_inner(), image);
     let unknown = client.delete_image(delete("none:1")).await.unwrap_err();
@@ -482,8 +517,9 @@ async fn import_rejects_unrequested_image_name() {
         wire::ImportImageStart { name: "shop:1".into(), ..Default::default() },
         wire::ImportImageStart { names: vec!["shop:1".into()], ..Default::default() },
     ] {
-        let archive =
-            tokio_stream::iter([wire::ImportImageRequest { message: Some(ImageMessage::Start(start)) }]);
+        let archive = tokio_stream::iter([wire::ImportImageRequest {
+            message: Some(ImageMessage::Start(start)),
+        }]);
         let refused = client.import_image(archive).await.unwrap_err();
         assert!(refused.message().contains("unexpected image name \"size:0\""), "{refused}");
     }

@@ -1,22 +1,29 @@
 //! Tests of access control for secret values, and of encryption at rest.
 
-use crate::lab::TestCluster;
+use std::fs;
+
 use dray_api::Object;
 use dray_proto::{internal, v1 as wire};
 use internal::node_secret_service_client::NodeSecretServiceClient;
-use std::fs;
 use tonic::{Code, Status};
 use wire::secret_service_client::SecretServiceClient;
 
+use crate::lab::TestCluster;
+
 /// Builds a request that sets the key `password` of the secret `db`.
 pub(crate) fn password(value: &str) -> wire::PutSecretRequest {
-    let secret =
-        wire::Secret { data: [("password".into(), value.into())].into(), ..wire::Secret::named("db") };
+    let secret = wire::Secret {
+        data: [("password".into(), value.into())].into(),
+        ..wire::Secret::named("db")
+    };
     wire::PutSecretRequest { secret: Some(secret), ..Default::default() }
 }
 
 async fn put(lab: &TestCluster, value: &str) -> Result<(), Status> {
-    SecretServiceClient::new(lab.admin(lab.leader().await)).put_secret(password(value)).await.map(drop)
+    SecretServiceClient::new(lab.admin(lab.leader().await))
+        .put_secret(password(value))
+        .await
+        .map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,8 +39,11 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
         pin: None,
     };
     for id in lab.ids() {
-        let shown =
-            SecretServiceClient::new(lab.admin(id)).reveal_secret(reveal()).await.unwrap().into_inner();
+        let shown = SecretServiceClient::new(lab.admin(id))
+            .reveal_secret(reveal())
+            .await
+            .unwrap()
+            .into_inner();
         assert_eq!(shown.values["password"], "hunter2-149");
         let node = lab.channel_as("dray://node/node-1", id);
         let refused = [
@@ -58,7 +68,10 @@ async fn values_are_encrypted_at_rest_and_denied_to_idle_nodes() {
 pub(crate) fn text_below(path: &std::path::Path) -> String {
     const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
     if path.is_dir() {
-        return fs::read_dir(path).unwrap().map(|entry| text_below(&entry.unwrap().path())).collect();
+        return fs::read_dir(path)
+            .unwrap()
+            .map(|entry| text_below(&entry.unwrap().path()))
+            .collect();
     }
     let bytes = fs::read(path).unwrap();
     let mut unpacked = Vec::new();

@@ -1,14 +1,16 @@
 //! Tests of agent sessions, heartbeats and leases.
 
-use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, get, until, workload};
+use std::time::Duration;
+
 use dray_proto::status::{Reason, leader_hint};
 use dray_proto::{internal, v1 as wire};
 use internal::agent_message::Message;
-use std::time::Duration;
 use tonic::{Code, Status};
 use wire::cluster_service_client::ClusterServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, get, until, workload};
 
 async fn task(lab: &TestCluster, id: &str) -> wire::Task {
     let leader = lab.leader().await;
@@ -22,7 +24,10 @@ async fn task_is_scheduled_and_reported_running() {
     assert_eq!(agent.welcome.cluster_cidr, "10.88.0.0/16");
     assert_eq!(agent.welcome.lease_ms, 1_000);
     let follower = lab.follower().await;
-    WorkloadServiceClient::new(lab.admin(follower)).apply_workload(workload("redis", 2)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(follower))
+        .apply_workload(workload("redis", 2))
+        .await
+        .unwrap();
     agent.until(|assignment| assignment.tasks.len() == 2).await;
     agent.heartbeat(1).await.unwrap();
     agent.report_running().await;
@@ -37,7 +42,8 @@ async fn task_is_scheduled_and_reported_running() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_node_tasks_are_rescheduled() {
     let lab = TestCluster::start();
-    let mut agents = [FakeAgent::attach(&lab, "node-1").await, FakeAgent::attach(&lab, "node-2").await];
+    let mut agents =
+        [FakeAgent::attach(&lab, "node-1").await, FakeAgent::attach(&lab, "node-2").await];
     let leader = lab.leader().await;
     let mut request = workload("redis", 1);
     request.workload.as_mut().unwrap().spec.as_mut().unwrap().lease =
@@ -51,8 +57,8 @@ async fn lost_node_tasks_are_rescheduled() {
     let (silent, other) = if first == "node-1" { (one, two) } else { (two, one) };
     silent.until(|assignment| assignment.tasks.len() == 1 && !assignment.peers.is_empty()).await;
     silent.report_running().await;
-    // To declare a node lost, the leader must reach half of the nodes that the node knows. So the silent node
-    // must first confirm that it knows the other node.
+    // To declare a node lost, the leader must reach half of the nodes that the node knows. So the
+    // silent node must first confirm that it knows the other node.
     silent.heartbeat(1).await.unwrap();
     for sequence in 1.. {
         other.heartbeat(sequence).await.unwrap();
@@ -90,7 +96,11 @@ async fn attach_requires_leader_and_matching_certificate() {
     assert_eq!(Reason::of(&refused), Some(Reason::NotLeader));
     assert_eq!(leader_hint(&refused), Some(lab.addresses[&leader].to_string().as_str()));
     for holder in ["dray://node/node-2", "dray://user/admin", "dray://scheduler/1"] {
-        assert_eq!(attach(leader, holder, "node-1").await.code(), Code::PermissionDenied, "{holder}");
+        assert_eq!(
+            attach(leader, holder, "node-1").await.code(),
+            Code::PermissionDenied,
+            "{holder}"
+        );
     }
 }
 
@@ -99,7 +109,10 @@ async fn agent_reattaches_after_failover() {
     let mut lab = TestCluster::start();
     let mut agent = FakeAgent::attach(&lab, "node-1").await;
     let leader = lab.leader().await;
-    WorkloadServiceClient::new(lab.admin(leader)).apply_workload(workload("redis", 1)).await.unwrap();
+    WorkloadServiceClient::new(lab.admin(leader))
+        .apply_workload(workload("redis", 1))
+        .await
+        .unwrap();
     agent.until(|assignment| assignment.tasks.len() == 1).await;
     agent.report_running().await;
     lab.kill(leader);
@@ -127,9 +140,14 @@ async fn paused_leader_does_not_extend_leases() {
         status.into_inner().schedulers.iter().any(|s| s.leader && s.id != sleeper).then_some(())
     })
     .await;
-    // The old leader receives this heartbeat when it resumes, while it still believes that it is the leader.
+    // The old leader receives this heartbeat when it resumes, while it still believes that it is
+    // the leader.
     agent
-        .send(Message::Heartbeat(internal::Heartbeat { sequence: 2, generation: 0, is_unanswered: false }))
+        .send(Message::Heartbeat(internal::Heartbeat {
+            sequence: 2,
+            generation: 0,
+            is_unanswered: false,
+        }))
         .await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     lab.signal(sleeper, "CONT");
@@ -147,14 +165,19 @@ async fn leader_without_quorum_acknowledges_nothing() {
         lab.signal(*id, "STOP");
     }
     let refused = agent.heartbeat(1).await.unwrap_err();
-    assert_eq!(Reason::of(&refused), Some(Reason::NotLeader), "the leader should step down: {refused:?}");
+    assert_eq!(
+        Reason::of(&refused),
+        Some(Reason::NotLeader),
+        "the leader should step down: {refused:?}"
+    );
     let mut client = WorkloadServiceClient::new(lab.admin(leader));
     let refused = client.apply_workload(workload("redis", 0)).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable);
     for id in followers.iter() {
         lab.signal(*id, "CONT");
     }
-    until("a quorum", || async { client.clone().apply_workload(workload("redis", 0)).await.ok() }).await;
+    until("a quorum", || async { client.clone().apply_workload(workload("redis", 0)).await.ok() })
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

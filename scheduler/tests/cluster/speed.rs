@@ -1,15 +1,17 @@
 //! Benchmarks, with the disk's raw sync latency as a baseline. Run with
 //! `cargo test --release -p dray-scheduler --test cluster speed -- --ignored --nocapture`.
 
-use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, list, until, workload};
-use dray_client::Channel;
-use dray_proto::{internal, v1 as wire};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
+
+use dray_client::Channel;
+use dray_proto::{internal, v1 as wire};
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, list, until, workload};
 
 fn scale(name: &str, replicas: u32) -> wire::ScaleWorkloadRequest {
     wire::ScaleWorkloadRequest { name: name.into(), replicas: Some(replicas), ..Default::default() }
@@ -62,7 +64,10 @@ async fn commit_latency_and_throughput() {
     let [overwriting, growing] = raw_syncs(&lab.data_dir(leader));
     println!("raw 512 byte write + fdatasync, overwriting: {overwriting}");
     println!("raw 512 byte write + fdatasync, growing:     {growing}");
-    println!("commit through the leader:   {}", percentiles(sequential_writes(lab.admin(leader), 300).await));
+    println!(
+        "commit through the leader:   {}",
+        percentiles(sequential_writes(lab.admin(leader), 300).await)
+    );
     let follower = lab.follower().await;
     println!(
         "commit through a follower:   {}",
@@ -89,8 +94,12 @@ async fn commit_latency_and_throughput() {
 
 /// Attaches a node with practically unlimited capacity.
 async fn large_node(lab: &TestCluster, name: &str) -> FakeAgent {
-    let capacity =
-        wire::ResourceAmounts { cpu_millis: 1 << 40, memory_bytes: 1 << 60, pids: 1 << 40, disk_bytes: 0 };
+    let capacity = wire::ResourceAmounts {
+        cpu_millis: 1 << 40,
+        memory_bytes: 1 << 60,
+        pids: 1 << 40,
+        disk_bytes: 0,
+    };
     FakeAgent::attach_with(lab, internal::Hello { capacity: Some(capacity), ..hello(name) }).await
 }
 
@@ -116,7 +125,8 @@ async fn scheduling_throughput() {
             .apply_workload(workload(&name, replicas))
             .await
             .unwrap();
-        let all = || async { (placed(lab.admin(leader)).await? == before + replicas).then_some(()) };
+        let all =
+            || async { (placed(lab.admin(leader)).await? == before + replicas).then_some(()) };
         until("every task to be placed", all).await;
         let took = started.elapsed();
         println!(
@@ -146,8 +156,10 @@ async fn failover_time() {
             async move { client.scale_workload(scale("w", replicas)).await.ok() }
         })
         .await;
-        until("a task to be placed", || async { (placed(channel.clone()).await? == replicas).then_some(()) })
-            .await;
+        until("a task to be placed", || async {
+            (placed(channel.clone()).await? == replicas).then_some(())
+        })
+        .await;
         took.push(started.elapsed());
         client.scale_workload(scale("w", replicas)).await.unwrap();
         lab.run(leader);

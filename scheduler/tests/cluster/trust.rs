@@ -1,8 +1,7 @@
 //! Tests of joining, of nodes' claims and certificates, and of rotating the cluster key.
 
-use crate::agent::{FakeAgent, hello};
-use crate::lab::{TestCluster, assert_refused, get, until};
-use crate::secrets::password;
+use std::time::Duration;
+
 use dray_api::Object as _;
 use dray_client::{Channel, Client};
 use dray_pki::authority::{CertificateSubject, ClusterKey, PrivateKey};
@@ -14,10 +13,13 @@ use dray_proto::internal::join_service_client::JoinServiceClient;
 use dray_proto::internal::scheduler_message::Message::Renewal;
 use dray_proto::status::Reason;
 use dray_proto::{internal, v1 as wire};
-use std::time::Duration;
 use tonic::{Response, Status};
 use wire::secret_service_client::SecretServiceClient;
 use wire::trust_service_client::TrustServiceClient;
+
+use crate::agent::{FakeAgent, hello};
+use crate::lab::{TestCluster, assert_refused, get, until};
+use crate::secrets::password;
 
 async fn trust(lab: &TestCluster) -> TrustServiceClient<Channel> {
     TrustServiceClient::new(lab.admin(lab.leader().await))
@@ -31,7 +33,10 @@ async fn new_token(lab: &TestCluster, kind: wire::JoinTokenKind) -> (String, Joi
 }
 
 fn channel(lab: &TestCluster, id: u64, credentials: &Credentials) -> Channel {
-    credentials.channel_to(&lab.addresses[&id].to_string(), ExpectedPeer::AnyScheduler).unwrap().into()
+    credentials
+        .channel_to(&lab.addresses[&id].to_string(), ExpectedPeer::AnyScheduler)
+        .unwrap()
+        .into()
 }
 
 async fn join(
@@ -42,7 +47,8 @@ async fn join(
 ) -> Result<internal::JoinResponse, Status> {
     let secret = token.secret().clone();
     let request = key.request().unwrap();
-    let request = internal::JoinRequest { secret, name: name.into(), request, ..Default::default() };
+    let request =
+        internal::JoinRequest { secret, name: name.into(), request, ..Default::default() };
     JoinServiceClient::new(over).join(request).await.map(Response::into_inner)
 }
 
@@ -92,7 +98,11 @@ async fn join_token_admits_one_machine() {
     );
     let joined = join(over(), &token, "node-1", &key).await.unwrap();
     assert!(joined.scheduler.is_none() && joined.labels["zone"] == "a");
-    assert_refused(join(over(), &token, "node-1", &other_key).await, Reason::JoinRefused, "already used");
+    assert_refused(
+        join(over(), &token, "node-1", &other_key).await,
+        Reason::JoinRefused,
+        "already used",
+    );
     let issued = joined.credentials.unwrap();
     let credentials = Credentials::new(&issued.roots, &issued.certificate, &key.text()).unwrap();
     attach(&lab, &credentials, hello("node-1")).await.unwrap();
@@ -102,7 +112,12 @@ async fn join_token_admits_one_machine() {
         "node-2",
     );
 
-    let listed = trust(&lab).await.get_join_tokens(wire::GetJoinTokensRequest {}).await.unwrap().into_inner();
+    let listed = trust(&lab)
+        .await
+        .get_join_tokens(wire::GetJoinTokensRequest {})
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(
         listed.tokens.iter().map(|one| (&*one.id, &*one.used_by)).collect::<Vec<_>>(),
         [(&*id, "node-1")]
@@ -126,10 +141,12 @@ async fn node_is_limited_approved_and_revoked() {
     let credentials = Credentials::load(&lab.certificate("dray://node/node-1")).unwrap();
     let mut witness = FakeAgent::attach(&lab, "node-2").await;
     attach(&lab, &credentials, hello("node-1")).await.unwrap();
-    let greedy = internal::Hello { labels: [("pci".into(), "yes".into())].into(), ..hello("node-1") };
+    let greedy =
+        internal::Hello { labels: [("pci".into(), "yes".into())].into(), ..hello("node-1") };
     attach(&lab, &credentials, greedy.clone()).await.unwrap();
-    let labels =
-        async || get::<wire::Node>(admin.clone(), "node-1").await.unwrap().metadata_mut().labels.len();
+    let labels = async || {
+        get::<wire::Node>(admin.clone(), "node-1").await.unwrap().metadata_mut().labels.len()
+    };
     assert_eq!(labels().await, 0);
     let claims = lab.status(1).await.unapproved_nodes["node-1"].clone();
 
@@ -139,7 +156,8 @@ async fn node_is_limited_approved_and_revoked() {
         Reason::NodeNotApproved,
         "10.77.0.9",
     );
-    let approve = |claims| wire::ApproveNodeRequest { name: "node-1".into(), claims, validate_only: false };
+    let approve =
+        |claims| wire::ApproveNodeRequest { name: "node-1".into(), claims, validate_only: false };
     assert_refused(
         trust(&lab).await.approve_node(approve(claims)).await,
         Reason::EtagMismatch,
@@ -158,7 +176,10 @@ async fn node_is_limited_approved_and_revoked() {
     }
     assert!(attach(&lab, &credentials, moved).await.is_err());
     let mut witness = FakeAgent::attach(&lab, "node-2").await;
-    assert_eq!(next_renewal(&mut witness).await.revoked_keys, [credentials.certificate().unwrap().key.id()]);
+    assert_eq!(
+        next_renewal(&mut witness).await.revoked_keys,
+        [credentials.certificate().unwrap().key.id()]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,9 +189,12 @@ async fn expired_certificate_is_renewed_only_for_an_enrolled_key() {
     let node = Peer::Node("node-1".parse().unwrap());
     let mut subject = CertificateSubject::new(node, Duration::ZERO);
     subject.expires_ms -= 60 * 24 * 3_600_000;
-    let expired =
-        Credentials::new(lab.key.root(), &lab.key.issue(&subject, &key.public()).unwrap(), &key.text())
-            .unwrap();
+    let expired = Credentials::new(
+        lab.key.root(),
+        &lab.key.issue(&subject, &key.public()).unwrap(),
+        &key.text(),
+    )
+    .unwrap();
     assert!(attach(&lab, &expired, hello("node-1")).await.is_err());
 
     let (_, token) = new_token(&lab, wire::JoinTokenKind::Reusable).await;
@@ -191,47 +215,69 @@ async fn rotation_shuts_out_the_old_key_and_keeps_secrets() {
     let token = lab.put_user("alice", &["admin"]).await;
     let servers: Vec<String> = lab.addresses.values().map(ToString::to_string).collect();
     let alice =
-        Client::with_servers(&servers, &Credentials::anonymous(&token.ca_certificate).unwrap()).unwrap();
+        Client::with_servers(&servers, &Credentials::anonymous(&token.ca_certificate).unwrap())
+            .unwrap();
     let alice = alice.with_token(&token.text).unwrap();
     let put = async || {
-        alice.call(async |to| SecretServiceClient::new(to).put_secret(password("hunter2")).await).await
+        alice
+            .call(async |to| SecretServiceClient::new(to).put_secret(password("hunter2")).await)
+            .await
     };
     put().await.unwrap();
 
     let request = wire::RotateClusterKeyRequest::default();
-    assert_refused(trust(&lab).await.rotate_cluster_key(request).await, Reason::ClusterKey, "use a token");
+    assert_refused(
+        trust(&lab).await.rotate_cluster_key(request).await,
+        Reason::ClusterKey,
+        "use a token",
+    );
     let absent = lab.follower().await;
     lab.kill(absent);
     for _ in 0..2 {
-        let started =
-            alice.call(async |to| TrustServiceClient::new(to).rotate_cluster_key(request).await).await;
+        let started = alice
+            .call(async |to| TrustServiceClient::new(to).rotate_cluster_key(request).await)
+            .await;
         assert_eq!(started.unwrap().number, 2);
     }
     assert_eq!(lab.status(lab.leader().await).await.key_number, 1);
     lab.run(absent);
-    let file = alice
-        .call(async |to| TrustServiceClient::new(to).get_cluster_key(wire::GetClusterKeyRequest {}).await);
-    let stolen = std::mem::replace(&mut lab.key, ClusterKey::parse(&file.await.unwrap().text).unwrap());
+    let file = alice.call(async |to| {
+        TrustServiceClient::new(to).get_cluster_key(wire::GetClusterKeyRequest {}).await
+    });
+    let stolen =
+        std::mem::replace(&mut lab.key, ClusterKey::parse(&file.await.unwrap().text).unwrap());
     for id in lab.ids() {
-        until("the rotation", || async { (lab.status(id).await.key_number == 2).then_some(()) }).await;
+        until("the rotation", || async { (lab.status(id).await.key_number == 2).then_some(()) })
+            .await;
         assert_eq!(ClusterKey::load(&lab.key_file(id)).unwrap().text(), lab.key.text());
     }
 
-    let forged =
-        stolen.credentials(&CertificateSubject::new(Peer::User("admin".into()), Duration::from_secs(99)));
+    let forged = stolen
+        .credentials(&CertificateSubject::new(Peer::User("admin".into()), Duration::from_secs(99)));
     let forged = forged.unwrap();
-    until("the refusal", || async { get::<wire::Secret>(channel(&lab, 1, &forged), "db").await.err() }).await;
-    let refused =
-        Client::with_servers(&servers[..1], &forged).unwrap().get::<wire::Secret>("db").await.unwrap_err();
+    until("the refusal", || async {
+        get::<wire::Secret>(channel(&lab, 1, &forged), "db").await.err()
+    })
+    .await;
+    let refused = Client::with_servers(&servers[..1], &forged)
+        .unwrap()
+        .get::<wire::Secret>("db")
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("doesn't accept"), "{refused}");
     // The node was offline throughout.
     let renewal = next_renewal(&mut attach(&lab, &node, hello("node-1")).await.unwrap()).await;
     assert!(renewal.roots == lab.key.root() && !renewal.certificate.is_empty());
 
-    let is_reencrypted = || crate::secrets::text_below(&lab.data_dir(1)).contains("Reencrypt").then_some(());
+    let is_reencrypted =
+        || crate::secrets::text_below(&lab.data_dir(1)).contains("Reencrypt").then_some(());
     until("the new ciphertext", || std::future::ready(is_reencrypted())).await;
     assert_eq!(put().await.unwrap().change(), wire::Change::Unchanged);
     let reveal = wire::RevealSecretRequest { name: "db".into(), key: "password".into() };
-    let shown = SecretServiceClient::new(lab.admin(absent)).reveal_secret(reveal).await.unwrap().into_inner();
+    let shown = SecretServiceClient::new(lab.admin(absent))
+        .reveal_secret(reveal)
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(shown.values["password"], "hunter2");
 }

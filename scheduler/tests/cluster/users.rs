@@ -1,8 +1,5 @@
 //! Tests of roles, tokens, revocation and the audit log.
 
-use crate::access::{JSON, send};
-use crate::calls::live_node;
-use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, names, until, workload, workload_names};
 use dray_api::access::{self, Right};
 use dray_api::route::{self, Route};
 use dray_client::{Channel, Kind, Selection};
@@ -22,26 +19,45 @@ use wire::apply_service_client::ApplyServiceClient;
 use wire::user_service_client::UserServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
 
+use crate::access::{JSON, send};
+use crate::calls::live_node;
+use crate::lab::{TEST_TIMEOUT, TestCluster, get, list, names, until, workload, workload_names};
+
 const NAMESPACES: &str = "{apiVersion: dray/v1, kind: Namespace, metadata: {name: shop}}\n---\n\
     {apiVersion: dray/v1, kind: Namespace, metadata: {name: blog}}";
 
 async fn apply(channel: &Channel, manifests: &str) -> Result<(), Status> {
     let request = wire::ApplyRequest { manifests: manifests.into(), ..Default::default() };
-    ApplyServiceClient::new(channel.clone()).apply(request).await?.into_inner().message().await.map(drop)
+    ApplyServiceClient::new(channel.clone())
+        .apply(request)
+        .await?
+        .into_inner()
+        .message()
+        .await
+        .map(drop)
 }
 
 async fn user_with(lab: &TestCluster, name: &str, roles: &[&str], scheduler: u64) -> Channel {
     lab.anonymous(scheduler).with_token(&lab.put_user(name, roles).await.text).unwrap()
 }
 
-/// Makes a gRPC call with the given messages, and returns the error in the head of the response, if any.
-async fn call(channel: &Channel, method: &MethodDescriptor, messages: &[DynamicMessage]) -> Option<Status> {
-    let frame =
-        |bytes: Vec<u8>| [&[0][..], &u32::try_from(bytes.len()).unwrap().to_be_bytes(), &bytes].concat();
-    let body: Vec<u8> = messages.iter().flat_map(|message| frame(message.encode_to_vec())).collect();
-    let request = Request::post(format!("/{}/{}", method.parent_service().full_name(), method.name()));
+/// Makes a gRPC call with the given messages, and returns the error in the head of the response, if
+/// any.
+async fn call(
+    channel: &Channel,
+    method: &MethodDescriptor,
+    messages: &[DynamicMessage],
+) -> Option<Status> {
+    let frame = |bytes: Vec<u8>| {
+        [&[0][..], &u32::try_from(bytes.len()).unwrap().to_be_bytes(), &bytes].concat()
+    };
+    let body: Vec<u8> =
+        messages.iter().flat_map(|message| frame(message.encode_to_vec())).collect();
     let request =
-        request.header("content-type", "application/grpc").body(Body::new(axum::body::Body::from(body)));
+        Request::post(format!("/{}/{}", method.parent_service().full_name(), method.name()));
+    let request = request
+        .header("content-type", "application/grpc")
+        .body(Body::new(axum::body::Body::from(body)));
     Status::from_header_map(channel.clone().oneshot(request.unwrap()).await.unwrap().headers())
 }
 
@@ -52,13 +68,23 @@ async fn every_call_requires_its_right_over_grpc_and_rest() {
     apply(&admin, NAMESPACES).await.unwrap();
     let routes = route::routes(&DescriptorPool::decode(dray_proto::DESCRIPTORS).unwrap());
     assert!(routes.len() > 120, "{} routes", routes.len());
-    let check = async |channel: Channel, route: &Route, refusal: Option<(Code, StatusCode)>, who: &str| {
-        let is_refusal = |code: &Code| matches!(code, Code::PermissionDenied | Code::Unauthenticated);
-        let code = call(&channel, &route.call, &[]).await.map(|status| status.code()).filter(is_refusal);
+    let check = async |channel: Channel,
+                       route: &Route,
+                       refusal: Option<(Code, StatusCode)>,
+                       who: &str| {
+        let is_refusal =
+            |code: &Code| matches!(code, Code::PermissionDenied | Code::Unauthenticated);
+        let code =
+            call(&channel, &route.call, &[]).await.map(|status| status.code()).filter(is_refusal);
         assert_eq!(code, refusal.map(|(code, _)| code), "{who}: {}", route.call.name());
-        let path = route.path.split(['{', '}']).step_by(2).collect::<Vec<_>>().join("x") + "?noSuchField=1";
+        let path = route.path.split(['{', '}']).step_by(2).collect::<Vec<_>>().join("x")
+            + "?noSuchField=1";
         let status = send(&channel, &route.verb, &path, JSON).await.unwrap().status();
-        assert_eq!(status, refusal.map_or(StatusCode::BAD_REQUEST, |(_, status)| status), "{who}: {path}");
+        assert_eq!(
+            status,
+            refusal.map_or(StatusCode::BAD_REQUEST, |(_, status)| status),
+            "{who}: {path}"
+        );
     };
     let denied = (Code::PermissionDenied, StatusCode::FORBIDDEN);
     let forged = format!("dray_admin_0_{}", "0".repeat(54));
@@ -141,7 +167,11 @@ async fn no_call_reaches_into_another_namespace() {
     for name in ["db", "db.blog", "db.shop"] {
         let mut request = workload(name, 1);
         let spec = request.workload.as_mut().and_then(|workload| workload.spec.as_mut()).unwrap();
-        spec.ingress.push(wire::IngressRoute { host: name.into(), port: Some(80), ..Default::default() });
+        spec.ingress.push(wire::IngressRoute {
+            host: name.into(),
+            port: Some(80),
+            ..Default::default()
+        });
         WorkloadServiceClient::new(admin.clone()).apply_workload(request).await.unwrap();
     }
     let ann = user_with(&lab, "ann", &["operator:shop"], 1).await;
@@ -149,7 +179,9 @@ async fn no_call_reaches_into_another_namespace() {
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let is_namespaced = matches!(access::find(method.name()).unwrap().1, Right::Namespace(_));
         // Namespaces and hosts can't be filtered by namespace; their lists are checked below.
-        if is_namespaced && !["Namespaces", "Ingresses"].iter().any(|kind| method.name().ends_with(kind)) {
+        if is_namespaced
+            && !["Namespaces", "Ingresses"].iter().any(|kind| method.name().ends_with(kind))
+        {
             let refusal = call(&ann, &method, &[about_blog(method.input(), &method)]).await;
             assert_eq!(
                 refusal.as_ref().map(Status::code),
@@ -163,16 +195,26 @@ async fn no_call_reaches_into_another_namespace() {
     assert_eq!(names(&list::<wire::Namespace>(ann.clone()).await.unwrap()), ["shop"]);
     assert_eq!(names(&list::<wire::Ingress>(ann.clone()).await.unwrap()), ["db.shop"]);
     let events = list::<wire::Event>(ann.clone()).await.unwrap();
-    assert!(!events.is_empty() && events.iter().all(|event| event.object.ends_with("shop")), "{events:?}");
+    assert!(
+        !events.is_empty() && events.iter().all(|event| event.object.ends_with("shop")),
+        "{events:?}"
+    );
     WorkloadServiceClient::new(ann.clone()).apply_workload(workload("web.shop", 0)).await.unwrap();
 
     let bob = user_with(&lab, "bob", &["operator"], 1).await;
-    let admin_role = "{apiVersion: dray/v1, kind: User, metadata: {name: bob}, spec: {roles: [admin]}}";
+    let admin_role =
+        "{apiVersion: dray/v1, kind: User, metadata: {name: bob}, spec: {roles: [admin]}}";
     let backups = "{apiVersion: dray/v1, kind: BackupSchedule, metadata: {name: b.shop}, \
         spec: {repository: /b, secret: s, interval: 1h}}";
     let quota = NAMESPACES.lines().next().unwrap();
-    for (channel, manifest) in [(&bob, admin_role), (&ann, admin_role), (&ann, quota), (&ann, backups)] {
-        assert_eq!(apply(channel, manifest).await.unwrap_err().code(), Code::PermissionDenied, "{manifest}");
+    for (channel, manifest) in
+        [(&bob, admin_role), (&ann, admin_role), (&ann, quota), (&ann, backups)]
+    {
+        assert_eq!(
+            apply(channel, manifest).await.unwrap_err().code(),
+            Code::PermissionDenied,
+            "{manifest}"
+        );
     }
     apply(&bob, quota).await.unwrap();
 }
@@ -191,15 +233,19 @@ async fn revocation_ends_open_calls() {
     let demoted = user_with(&lab, "bob", &["viewer"], follower).await;
     let deleted = "dray://user/cid";
     lab.put_user("cid", &["viewer"]).await;
-    let identity = UserServiceClient::new(by_token.clone()).get_identity(wire::GetIdentityRequest {}).await;
+    let identity =
+        UserServiceClient::new(by_token.clone()).get_identity(wire::GetIdentityRequest {}).await;
     let identity = identity.unwrap().into_inner();
     assert_eq!((identity.user.as_str(), &identity.token), ("ann", &revoked.token));
 
-    let mut surviving = wire::User::watch(kept.clone(), Selection::default(), 0).await.unwrap().into_inner();
+    let mut surviving =
+        wire::User::watch(kept.clone(), Selection::default(), 0).await.unwrap().into_inner();
     let mut ends = Vec::new();
     for channel in [by_token.clone(), demoted, lab.channel_as(deleted, follower)] {
-        let watch =
-            wire::Workload::watch(channel.clone(), Selection::default(), 0).await.unwrap().into_inner();
+        let watch = wire::Workload::watch(channel.clone(), Selection::default(), 0)
+            .await
+            .unwrap()
+            .into_inner();
         let request = wire::WaitWorkloadRequest {
             name: "db".into(),
             condition: "Deleted".into(),
@@ -218,21 +264,28 @@ async fn revocation_ends_open_calls() {
     let write = WorkloadServiceClient::new(by_token).apply_workload(workload("late", 0)).await;
     assert_eq!(write.unwrap_err().code(), Code::Unauthenticated);
     lab.put_user("bob", &["metrics"]).await;
-    users.delete_user(wire::DeleteUserRequest { name: "cid".into(), ..Default::default() }).await.unwrap();
+    users
+        .delete_user(wire::DeleteUserRequest { name: "cid".into(), ..Default::default() })
+        .await
+        .unwrap();
     let ends = timeout(TEST_TIMEOUT, join_all(ends)).await.unwrap();
     let codes: Vec<_> = ends.into_iter().map(|end| end.unwrap().unwrap_err().code()).collect();
     assert_eq!(
         codes,
-        [[Code::Unauthenticated; 2], [Code::PermissionDenied; 2], [Code::Unauthenticated; 2]].concat()
+        [[Code::Unauthenticated; 2], [Code::PermissionDenied; 2], [Code::Unauthenticated; 2]]
+            .concat()
     );
 
     while surviving.next().await.unwrap().unwrap().0 != wire::WatchEventType::Deleted {}
     assert_eq!(names(&list::<wire::User>(kept.clone()).await.unwrap()), ["admin", "ann", "bob"]);
     assert_eq!(get::<wire::User>(kept, "ann").await.unwrap().status.unwrap().tokens.len(), 1);
     // A new user of the same name doesn't bring the old certificate back.
-    apply(&admin, "{apiVersion: dray/v1, kind: User, metadata: {name: cid}, spec: {roles: [admin]}}")
-        .await
-        .unwrap();
+    apply(
+        &admin,
+        "{apiVersion: dray/v1, kind: User, metadata: {name: cid}, spec: {roles: [admin]}}",
+    )
+    .await
+    .unwrap();
     for holder in [deleted, "dray://user/root"] {
         let refused = list::<wire::Workload>(lab.channel_as(holder, follower)).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated, "{holder}");
@@ -284,15 +337,21 @@ async fn scheduler_that_missed_a_revocation_accepts_no_write() {
 async fn audit_entry_of_a_huge_request_stays_small_enough_to_export() {
     let (lab, admin) = TestCluster::start_single().await;
     let tasks = (0..2_000).map(|slot| format!("db-{slot}")).collect();
-    let request = wire::CreateMigrationGroupRequest { tasks, target: "node-1".into(), ..Default::default() };
+    let request =
+        wire::CreateMigrationGroupRequest { tasks, target: "node-1".into(), ..Default::default() };
     let ann = user_with(&lab, "ann", &["operator"], 1).await;
     wire::migration_service_client::MigrationServiceClient::new(ann)
         .create_migration_group(request)
         .await
         .unwrap_err();
     let request = wire::ExportAuditLogRequest { user: "ann".into(), since: None };
-    let first =
-        UserServiceClient::new(admin).export_audit_log(request).await.unwrap().into_inner().message().await;
+    let first = UserServiceClient::new(admin)
+        .export_audit_log(request)
+        .await
+        .unwrap()
+        .into_inner()
+        .message()
+        .await;
     assert_eq!(first.unwrap().unwrap().objects.len(), 1001);
 }
 
@@ -312,7 +371,8 @@ async fn audit_log_merges_the_schedulers_and_has_no_secrets() {
 
     let export = async |channel| {
         let request = wire::ExportAuditLogRequest { user: "ann".into(), since: None };
-        let entries = UserServiceClient::new(channel).export_audit_log(request).await.unwrap().into_inner();
+        let entries =
+            UserServiceClient::new(channel).export_audit_log(request).await.unwrap().into_inner();
         let line = |one: wire::AuditEntry| {
             format!("{} {} {}{}", one.scheduler, one.call, one.objects.concat(), one.error)
         };
@@ -332,9 +392,12 @@ async fn audit_log_merges_the_schedulers_and_has_no_secrets() {
     lab.kill(2);
     assert_eq!(export(lab.admin(1)).await, [&all[..3], &["AUDIT_LOG_INCOMPLETE"]].concat());
     for id in lab.ids() {
-        let files =
-            std::fs::read_dir(lab.data_dir(id).join("audit")).unwrap().map(|file| file.unwrap().path());
-        let texts = files.chain([lab.data_dir(id).join("raft.log")]).map(|path| std::fs::read(path).unwrap());
+        let files = std::fs::read_dir(lab.data_dir(id).join("audit"))
+            .unwrap()
+            .map(|file| file.unwrap().path());
+        let texts = files
+            .chain([lab.data_dir(id).join("raft.log")])
+            .map(|path| std::fs::read(path).unwrap());
         let text = texts.fold(lab.log(id), |all, bytes| all + &String::from_utf8_lossy(&bytes));
         assert!(!text.contains("hunter2") && !text.contains(&token[token.len() - 20..]));
     }
@@ -346,22 +409,40 @@ async fn last_credential_of_the_admins_stays() {
     let id = lab.put_user("admin", &["admin"]).await.token.unwrap().id;
 
     let request = wire::DeleteTokenRequest { name: "admin".into(), id, ..Default::default() };
-    apply(&lab.root(1), "{apiVersion: dray/v1, kind: User, metadata: {name: admin}, spec: {roles: [admin]}}")
-        .await
-        .unwrap();
+    apply(
+        &lab.root(1),
+        "{apiVersion: dray/v1, kind: User, metadata: {name: admin}, spec: {roles: [admin]}}",
+    )
+    .await
+    .unwrap();
     let refused = UserServiceClient::new(lab.root(1)).delete_token(request).await.unwrap_err();
     assert!(refused.message().contains("token create admin"), "{refused}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guesses_leave_traces() {
-    const SECRET: &str = "{apiVersion: dray/v1, kind: Secret, metadata: {name: pin}, data: {pin: '1234'}}";
+    const SECRET: &str =
+        "{apiVersion: dray/v1, kind: Secret, metadata: {name: pin}, data: {pin: '1234'}}";
 
     let (lab, admin) = TestCluster::start_single().await;
     apply(&admin, SECRET).await.unwrap();
-    let guess = wire::ApplyRequest { manifests: SECRET.into(), validate_only: true, ..Default::default() };
-    ApplyServiceClient::new(admin.clone()).apply(guess).await.unwrap().into_inner().message().await.unwrap();
-    assert!(list::<wire::Event>(admin.clone()).await.unwrap().iter().any(|event| event.reason == "Reveal"));
+    let guess =
+        wire::ApplyRequest { manifests: SECRET.into(), validate_only: true, ..Default::default() };
+    ApplyServiceClient::new(admin.clone())
+        .apply(guess)
+        .await
+        .unwrap()
+        .into_inner()
+        .message()
+        .await
+        .unwrap();
+    assert!(
+        list::<wire::Event>(admin.clone())
+            .await
+            .unwrap()
+            .iter()
+            .any(|event| event.reason == "Reveal")
+    );
 
     apply(&lab.anonymous(1).with_token("dray_admin_0_0").unwrap(), SECRET).await.unwrap_err();
     until("the audit entry", || async {
@@ -378,10 +459,13 @@ async fn guesses_leave_traces() {
 async fn only_a_renewable_token_is_renewed() {
     let (lab, admin) = TestCluster::start_single().await;
     let plain = lab.put_user("ann", &["metrics"]).await;
-    let request = wire::CreateTokenRequest { name: "ann".into(), renewable: true, ..Default::default() };
-    let renewable = UserServiceClient::new(admin.clone()).create_token(request).await.unwrap().into_inner();
-    let renew =
-        async |channel| UserServiceClient::new(channel).renew_token(wire::RenewTokenRequest::default()).await;
+    let request =
+        wire::CreateTokenRequest { name: "ann".into(), renewable: true, ..Default::default() };
+    let renewable =
+        UserServiceClient::new(admin.clone()).create_token(request).await.unwrap().into_inner();
+    let renew = async |channel| {
+        UserServiceClient::new(channel).renew_token(wire::RenewTokenRequest::default()).await
+    };
 
     for channel in [admin, lab.anonymous(1).with_token(&plain.text).unwrap()] {
         assert_eq!(renew(channel).await.unwrap_err().code(), Code::InvalidArgument);

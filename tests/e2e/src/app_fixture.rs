@@ -1,19 +1,22 @@
-//! Test fixture for real applications: one application that is migrated, and its own client tools in a
-//! container that isn't.
+//! Test fixture for real applications: one application that is migrated, and its own client tools
+//! in a container that isn't.
 //!
-//! Clients are started in the client container with `clusterctl exec`, so they reach the application over the
-//! cluster network. [`with_app`] appends the migrations' statistics to `target/programs.jsonl`.
+//! Clients are started in the client container with `clusterctl exec`, so they reach the
+//! application over the cluster network. [`with_app`] appends the migrations' statistics to
+//! `target/programs.jsonl`.
+
+use std::io::Write;
+use std::net::Ipv4Addr;
+use std::process::Child;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, ClusterSize, repository, with_cluster, with_handover};
 use crate::side_effects::check_no_side_effects;
 use crate::view::Migration;
 use crate::wait;
-use anyhow::{Context, Result, bail, ensure};
-use serde_json::{Value, json};
-use std::io::Write;
-use std::net::Ipv4Addr;
-use std::process::Child;
-use std::time::Duration;
 
 /// Number of times each application is migrated by default.
 const MIGRATIONS: usize = 10;
@@ -47,8 +50,8 @@ pub struct AppSpec<'a> {
     /// Mount path of the application's volume. Empty for no volume.
     pub volume: &'a str,
     pub systemd: bool,
-    /// Whether the application depends on its device numbers. The nodes share a kernel, so they then
-    /// hand its mounts over. Otherwise they copy its files.
+    /// Whether the application depends on its device numbers. The nodes share a kernel, so they
+    /// then hand its mounts over. Otherwise they copy its files.
     pub identifies_files: bool,
 }
 
@@ -85,8 +88,12 @@ pub struct BackgroundClient<'s> {
     child: Option<Child>,
 }
 
-/// Starts a cluster with the application and its client container, runs `body`, and audits the cluster.
-pub fn with_app(app: AppSpec<'_>, body: impl FnOnce(&mut AppFixture<'_>) -> Result<()>) -> Result<()> {
+/// Starts a cluster with the application and its client container, runs `body`, and audits the
+/// cluster.
+pub fn with_app(
+    app: AppSpec<'_>,
+    body: impl FnOnce(&mut AppFixture<'_>) -> Result<()>,
+) -> Result<()> {
     let with_nodes = if app.identifies_files { with_handover } else { with_cluster };
     with_nodes(app.name, SIZE, |cluster: &mut Cluster| {
         let mut fixture = AppFixture::deploy(cluster, app)?;
@@ -166,7 +173,8 @@ fn manifest(app: AppSpec<'_>) -> Result<String> {
         "template": { "containers": [container], "restart": { "mode": "never" }, "terminationGracePeriod": "1s" },
     });
     if !budget.is_empty() {
-        spec["migration"] = json!({ "downtimeBudget": budget, "timeout": "1m", "onTimeout": "force" });
+        spec["migration"] =
+            json!({ "downtimeBudget": budget, "timeout": "1m", "onTimeout": "force" });
     }
     spec["migration"]["allowFileRenumbering"] = json!(!app.identifies_files);
     Ok(json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
@@ -184,8 +192,8 @@ impl<'c> AppFixture<'c> {
         AppFixture::for_task(cluster, &format!("{}-0", app.name), app.client)
     }
 
-    /// Starts a client container from an already imported image for an existing task, and waits until both
-    /// are running.
+    /// Starts a client container from an already imported image for an existing task, and waits
+    /// until both are running.
     pub fn for_task(cluster: &'c Cluster, task: &str, image: &str) -> Result<AppFixture<'c>> {
         let waits = ["/bin/sh", "-c", "while true; do sleep 1; done"];
         let client = AppSpec {
@@ -229,23 +237,26 @@ impl<'c> AppFixture<'c> {
         self.cluster.ctl(&["exec", &self.task, "--", "/bin/sh", "-c", script])
     }
 
-    /// Retries a client script for up to a minute until it succeeds, since the application may still be
-    /// starting.
+    /// Retries a client script for up to a minute until it succeeds, since the application may
+    /// still be starting.
     pub fn run_until_ok(&self, script: &str) -> Result<String> {
-        wait::until(&format!("{script} to succeed"), Duration::from_secs(60), || self.run(script).map(Some))
+        wait::until(&format!("{script} to succeed"), Duration::from_secs(60), || {
+            self.run(script).map(Some)
+        })
     }
 
     /// Starts a client script in the background. The script must exit when `/tmp/stop` appears.
     pub fn spawn_client(&self, script: &str) -> Result<BackgroundClient<'_>> {
         self.run("rm -f /tmp/stop")?;
-        let child = self.cluster.command(&["exec", CLIENT_TASK, "--", "/bin/sh", "-c", script])?.spawn()?;
+        let child =
+            self.cluster.command(&["exec", CLIENT_TASK, "--", "/bin/sh", "-c", script])?.spawn()?;
         std::thread::sleep(PAUSE_BETWEEN_MIGRATIONS);
         Ok(BackgroundClient { fixture: self, child: Some(child) })
     }
 
-    /// Migrates the application ten times while a client script runs, and returns the client's stdout. Every
-    /// second migration uses `verify: contents`, and only the others are timed. Before those ten
-    /// with CRIU come ten with the engine `auto`.
+    /// Migrates the application ten times while a client script runs, and returns the client's
+    /// stdout. Every second migration uses `verify: contents`, and only the others are timed.
+    /// Before those ten with CRIU come ten with the engine `auto`.
     ///
     /// First checks that a dry run, a canceled migration and a checkpoint leave it as it was.
     pub fn migrate_under_load(&mut self, script: &str) -> Result<String> {
@@ -272,8 +283,11 @@ impl<'c> AppFixture<'c> {
         let moves: Result<Vec<Migration>> = moves.collect();
         // Attach the client's output, which also helps explain a failed migration.
         let output = client.stop();
-        self.migrations =
-            moves.with_context(|| format!("client output: {output:?}"))?.into_iter().step_by(2).collect();
+        self.migrations = moves
+            .with_context(|| format!("client output: {output:?}"))?
+            .into_iter()
+            .step_by(2)
+            .collect();
         self.automatic = automatic;
         self.predicted_freezes = predicted_freezes;
         output
@@ -287,14 +301,17 @@ impl<'c> AppFixture<'c> {
     }
 
     fn predict_freeze(&self) -> Result<Option<Duration>> {
-        let output = self.cluster.ctl_output(&["migrate", &self.task, "--dry-run", "-o", "json"], b"")?;
+        let output =
+            self.cluster.ctl_output(&["migrate", &self.task, "--dry-run", "-o", "json"], b"")?;
         let plan: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let seconds = plan.pointer("/estimate/freeze").and_then(Value::as_str);
-        Ok(seconds.and_then(|text| text.strip_suffix('s')?.parse().ok()).map(Duration::from_secs_f64))
+        Ok(seconds
+            .and_then(|text| text.strip_suffix('s')?.parse().ok())
+            .map(Duration::from_secs_f64))
     }
 
-    /// Attempts a migration that must abort, and returns the abort reason. Checks that the task stays on its
-    /// node without a restart.
+    /// Attempts a migration that must abort, and returns the abort reason. Checks that the task
+    /// stays on its node without a restart.
     pub fn expect_abort(&self) -> Result<String> {
         let before = self.cluster.task(&self.task)?;
         let migration = self.attempt("criu", "state")?;
@@ -312,7 +329,8 @@ impl<'c> AppFixture<'c> {
         Ok(migration.failure)
     }
 
-    /// Migrates the application to a node other than the client's, and checks that the migration completed.
+    /// Migrates the application to a node other than the client's, and checks that the migration
+    /// completed.
     fn migrate_once(&self, engine: &str, verify: &str) -> Result<Migration> {
         self.check_completed(self.attempt(engine, verify)?)
     }
@@ -332,8 +350,8 @@ impl<'c> AppFixture<'c> {
         self.check_completed(self.wait_for_migration(&migration.name)?)
     }
 
-    /// Migrates the application to a node other than the client's, and returns the migration whether it
-    /// completed or aborted.
+    /// Migrates the application to a node other than the client's, and returns the migration
+    /// whether it completed or aborted.
     fn attempt(&self, engine: &str, verify: &str) -> Result<Migration> {
         let name = self.cluster.migrate_with(
             &self.task,
@@ -353,7 +371,8 @@ impl<'c> AppFixture<'c> {
     /// Waits until a migration has completed or aborted.
     fn wait_for_migration(&self, name: &str) -> Result<Migration> {
         wait::until(&format!("migration {name} to finish"), MIGRATION_TIMEOUT, || {
-            let found = self.cluster.migrations()?.into_iter().find(|migration| migration.name == name);
+            let found =
+                self.cluster.migrations()?.into_iter().find(|migration| migration.name == name);
             let migration = found.with_context(|| format!("migration {name} not found"))?;
             ensure!(migration.is_finished(), "migration is in phase {}", migration.phase);
             Ok(Some(migration))
@@ -369,7 +388,8 @@ impl<'c> AppFixture<'c> {
             migration.failure
         );
         let after = self.cluster.task(&self.task)?;
-        let runs = after.node == migration.target && after.restarts == 0 && after.phase == "running";
+        let runs =
+            after.node == migration.target && after.restarts == 0 && after.phase == "running";
         ensure!(runs, "task was restarted or is not running on the target: {after:?}");
         Ok(migration)
     }
@@ -379,14 +399,19 @@ impl<'c> AppFixture<'c> {
         Ok(self.cluster.ctl(&["logs", &self.task, "--tail", "1"])?.trim().to_owned())
     }
 
-    /// Waits until the application has logged two more lines, allowing 30 s for each. Returns the last line.
+    /// Waits until the application has logged two more lines, allowing 30 s for each. Returns the
+    /// last line.
     pub fn wait_for_progress(&self) -> Result<String> {
         let mut seen = self.last_line()?;
         for _line in 0..2 {
-            seen = wait::until("the application to log another line", Duration::from_secs(30), || {
-                let line = self.last_line()?;
-                Ok((line != seen && !line.is_empty()).then_some(line))
-            })?;
+            seen = wait::until(
+                "the application to log another line",
+                Duration::from_secs(30),
+                || {
+                    let line = self.last_line()?;
+                    Ok((line != seen && !line.is_empty()).then_some(line))
+                },
+            )?;
         }
         Ok(seen)
     }
@@ -396,7 +421,8 @@ impl<'c> AppFixture<'c> {
         let mut freezes: Vec<u64> =
             self.migrations.iter().map(|migration| migration.freeze_us / 1000).collect();
         freezes.sort_unstable();
-        let memory = self.migrations.iter().map(|migration| migration.memory_bytes).max().unwrap_or(0);
+        let memory =
+            self.migrations.iter().map(|migration| migration.memory_bytes).max().unwrap_or(0);
         let percent = |(migration, predicted): (&Migration, &Option<Duration>)| {
             (u128::from(migration.freeze_us) * 100).checked_div((*predicted)?.as_micros())
         };
@@ -422,13 +448,14 @@ impl<'c> AppFixture<'c> {
 }
 
 impl BackgroundClient<'_> {
-    /// Asks the client to stop and returns its stdout. Fails if the client doesn't exit, exits with an error,
-    /// or wrote to stderr.
+    /// Asks the client to stop and returns its stdout. Fails if the client doesn't exit, exits with
+    /// an error, or wrote to stderr.
     pub fn stop(mut self) -> Result<String> {
         self.fixture.run("touch /tmp/stop")?;
         let mut child = self.child.take().context("client is not running")?;
-        let ended =
-            wait::until("the client to exit", CLIENT_EXIT_TIMEOUT, || Ok(child.try_wait()?.map(drop)));
+        let ended = wait::until("the client to exit", CLIENT_EXIT_TIMEOUT, || {
+            Ok(child.try_wait()?.map(drop))
+        });
         if ended.is_err() {
             child.kill()?;
         }

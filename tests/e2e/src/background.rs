@@ -1,8 +1,9 @@
 //! A process that runs beside a test or the demo, and ends with it.
 
-use anyhow::{Context, Result};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result};
 
 /// Kills its process on drop. The kernel does so if the thread that has started it dies first.
 #[derive(Debug)]
@@ -15,7 +16,9 @@ impl Background {
         guarded.args(["--pdeathsig", "KILL"]).arg(command.get_program()).args(command.get_args());
         guarded.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         let child = guarded.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(stderr).spawn();
-        child.map(Background).with_context(|| format!("failed to start {}", command.get_program().display()))
+        child
+            .map(Background)
+            .with_context(|| format!("failed to start {}", command.get_program().display()))
     }
 
     /// Reads the first line of the standard output.

@@ -1,10 +1,8 @@
 //! Connection churn: clients that repeatedly connect, send one line, read the echo and disconnect.
 //!
-//! A migration catches their connections in every state: half-open, in the accept queue, with data in flight,
-//! or closing. No client may see an error.
+//! A migration catches their connections in every state: half-open, in the accept queue, with data
+//! in flight, or closing. No client may see an error.
 
-use crate::client::enter_netns;
-use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -12,6 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::client::enter_netns;
 
 /// Timeout for each connect, read and write.
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
@@ -86,12 +88,14 @@ fn run_client(netns: &Path, address: SocketAddr, client: usize, shared: &Shared)
 }
 
 fn echo_once(address: SocketAddr, text: &str) -> Result<()> {
-    let mut stream = TcpStream::connect_timeout(&address, IO_TIMEOUT).context("failed to connect")?;
+    let mut stream =
+        TcpStream::connect_timeout(&address, IO_TIMEOUT).context("failed to connect")?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     writeln!(stream, "{text}").context("failed to send a line")?;
     let mut line = String::new();
-    let read = BufReader::new(&stream).read_line(&mut line).context("failed to receive the echo")?;
+    let read =
+        BufReader::new(&stream).read_line(&mut line).context("failed to receive the echo")?;
     ensure!(read > 0 && line.trim_end() == text, "received {line:?}, expected {text:?}");
     Ok(())
 }

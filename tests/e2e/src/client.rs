@@ -1,12 +1,9 @@
 //! A Redis client that increments one counter over one TCP connection.
 //!
-//! The client never reconnects. Every reply must be exactly one more than the last, so a lost, duplicated or
-//! rolled-back increment is an error, as is a connection reset. Slow replies are recorded to measure a
-//! migration's downtime.
+//! The client never reconnects. Every reply must be exactly one more than the last, so a lost,
+//! duplicated or rolled-back increment is an error, as is a connection reset. Slow replies are
+//! recorded to measure a migration's downtime.
 
-use anyhow::{Context, Result, anyhow, ensure};
-use nix::sched::{CloneFlags, setns};
-use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -16,12 +13,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use anyhow::{Context, Result, anyhow, ensure};
+use nix::sched::{CloneFlags, setns};
+use serde::{Deserialize, Serialize};
+
 /// Replies faster than this are not recorded individually.
 const SLOW_REPLY_THRESHOLD: Duration = Duration::from_millis(5);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delay between requests that measures downtime to the millisecond. A busy loop would take CPU time from the
-/// system under test.
+/// Delay between requests that measures downtime to the millisecond. A busy loop would take CPU
+/// time from the system under test.
 pub const REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Configuration of a counter client.
@@ -62,8 +63,8 @@ pub struct SlowReply {
 }
 
 impl ClientStats {
-    /// Returns the latency of the slowest reply that overlaps a time range, or zero if none was recorded. All
-    /// values are in microseconds, and the range is in Unix time.
+    /// Returns the latency of the slowest reply that overlaps a time range, or zero if none was
+    /// recorded. All values are in microseconds, and the range is in Unix time.
     #[must_use]
     pub fn max_latency_us(&self, from_us: u64, until_us: u64) -> u64 {
         let overlapping =
@@ -81,22 +82,28 @@ pub struct CounterClient {
 }
 
 impl CounterClient {
-    /// Connects and increments the counter until stopped. Returns after the first reply, or fails if none
-    /// arrives within 20 s.
+    /// Connects and increments the counter until stopped. Returns after the first reply, or fails
+    /// if none arrives within 20 s.
     pub fn start(job: CounterConfig) -> Result<CounterClient> {
         let stop = Arc::new(AtomicBool::new(false));
         let tally = Arc::new(Mutex::new(ClientStats::default()));
         let thread = {
             let stop = stop.clone();
             let tally = tally.clone();
-            std::thread::Builder::new().name("client".into()).spawn(move || count(&job, &stop, &tally))?
+            std::thread::Builder::new()
+                .name("client".into())
+                .spawn(move || count(&job, &stop, &tally))?
         };
         let counting = CounterClient { stop, tally, thread: Some(thread) };
-        crate::wait::until("the client's first reply", CONNECT_TIMEOUT + Duration::from_secs(1), || {
-            let tally = counting.stats();
-            ensure!(tally.errors.is_empty(), "{}", tally.errors.join("; "));
-            Ok((tally.requests > 0).then_some(()))
-        })?;
+        crate::wait::until(
+            "the client's first reply",
+            CONNECT_TIMEOUT + Duration::from_secs(1),
+            || {
+                let tally = counting.stats();
+                ensure!(tally.errors.is_empty(), "{}", tally.errors.join("; "));
+                Ok((tally.requests > 0).then_some(()))
+            },
+        )?;
         Ok(counting)
     }
 
@@ -158,19 +165,20 @@ fn count(job: &CounterConfig, stop: &AtomicBool, tally: &Mutex<ClientStats>) {
 
 /// Moves the calling thread into a network namespace.
 pub fn enter_netns(netns: &Path) -> Result<()> {
-    let file =
-        File::open(netns).with_context(|| format!("failed to open network namespace {}", netns.display()))?;
+    let file = File::open(netns)
+        .with_context(|| format!("failed to open network namespace {}", netns.display()))?;
     setns(file, CloneFlags::CLONE_NEWNET)
         .with_context(|| format!("failed to enter network namespace {}", netns.display()))
 }
 
-/// Moves the calling thread into `netns` and connects. Retries for up to 20 s, because the server may still
-/// be starting.
+/// Moves the calling thread into `netns` and connects. Retries for up to 20 s, because the server
+/// may still be starting.
 pub fn connect_from(netns: Option<&Path>, address: SocketAddr) -> Result<TcpStream> {
     netns.map_or(Ok(()), enter_netns)?;
-    let stream = crate::wait::until(&format!("a connection to {address}"), CONNECT_TIMEOUT, || {
-        Ok(Some(TcpStream::connect_timeout(&address, Duration::from_secs(1))?))
-    })?;
+    let stream =
+        crate::wait::until(&format!("a connection to {address}"), CONNECT_TIMEOUT, || {
+            Ok(Some(TcpStream::connect_timeout(&address, Duration::from_secs(1))?))
+        })?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
     stream.set_write_timeout(Some(REPLY_TIMEOUT))?;
@@ -194,7 +202,10 @@ fn run_requests(
         stream.write_all(request.as_bytes()).context("failed to send a request")?;
         let value = read_integer(&mut replies)?;
         let took = started.elapsed();
-        ensure!(last.is_none_or(|last| value == last + 1), "the counter went from {last:?} to {value}");
+        ensure!(
+            last.is_none_or(|last| value == last + 1),
+            "the counter went from {last:?} to {value}"
+        );
         last = Some(value);
         record(tally, value, at_us, took);
         std::thread::sleep(job.interval);
@@ -232,8 +243,9 @@ fn micros(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::TcpListener;
+
+    use super::*;
 
     /// Starts a server that sends the given replies and then closes the connection.
     fn serve(replies: &'static [&'static str]) -> SocketAddr {
@@ -274,15 +286,20 @@ mod tests {
             (&["-LOADING\r\n"], 0, "after 0: expected an integer reply, got \"-LOADING\\r\\n\""),
         ] {
             let tally = run(replies);
-            assert_eq!((tally.requests, tally.errors.as_slice()), (requests, &[error.to_owned()][..]));
+            assert_eq!(
+                (tally.requests, tally.errors.as_slice()),
+                (requests, &[error.to_owned()][..])
+            );
         }
     }
 
     #[test]
     fn slow_reply_counts_in_overlapping_ranges() {
-        let stalls = vec![SlowReply { at_us: 100, took_us: 50 }, SlowReply { at_us: 300, took_us: 70 }];
+        let stalls =
+            vec![SlowReply { at_us: 100, took_us: 50 }, SlowReply { at_us: 300, took_us: 70 }];
         let tally = ClientStats { stalls, ..ClientStats::default() };
-        for (from, until, longest) in [(0, 99, 0), (0, 100, 50), (150, 200, 50), (151, 299, 0), (0, 999, 70)]
+        for (from, until, longest) in
+            [(0, 99, 0), (0, 100, 50), (150, 200, 50), (151, 299, 0), (0, 999, 70)]
         {
             assert_eq!(tally.max_latency_us(from, until), longest, "{from} to {until}");
         }

@@ -7,9 +7,13 @@ pub mod leaks;
 mod machines;
 mod scrape;
 
-use crate::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
-use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};
-use crate::{process, short_or_full, wait};
+use std::fs::File;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::Duration;
+
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use audit::LinkBaseline;
 use dray_local::{Layout, Member};
@@ -17,12 +21,10 @@ pub use dray_proto::version::SIMULATE_NEXT;
 use faults::{Failpoint, FaultAction, FaultPoint};
 use leaks::{ClusterMarkers, HostSnapshot};
 use serde::de::DeserializeOwned;
-use std::fs::File;
-use std::io::Write;
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
-use std::time::Duration;
+
+use crate::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
+use crate::view::{Checkpoint, Event, List, Migration, Node, Task, Volume};
+use crate::{process, short_or_full, wait};
 
 /// Timeout for operations that should complete promptly.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,7 +48,8 @@ pub struct Cluster {
     clusterctl: PathBuf,
     /// Whether daemons that start from now on simulate the next release.
     simulates_next: bool,
-    /// The engine of each `clusterctl migrate` that names none. `DRAY_TEST_ENGINE` sets it for all tests.
+    /// The engine of each `clusterctl migrate` that names none. `DRAY_TEST_ENGINE` sets it for all
+    /// tests.
     engine: Option<String>,
     markers: ClusterMarkers,
     pub(crate) baseline: LinkBaseline,
@@ -54,8 +57,8 @@ pub struct Cluster {
     _lock: File,
 }
 
-/// Starts a cluster, runs `body`, and tears the cluster down. Checks that each task runs exactly once after
-/// `body`, and that nothing leaks after teardown. Prints the daemons' logs on failure.
+/// Starts a cluster, runs `body`, and tears the cluster down. Checks that each task runs exactly
+/// once after `body`, and that nothing leaks after teardown. Prints the daemons' logs on failure.
 pub fn with_cluster(
     name: &str,
     size: ClusterSize,
@@ -65,15 +68,19 @@ pub fn with_cluster(
 }
 
 /// Like [`with_cluster`], but `clusterctl migrate` uses CRIU unless it names an engine.
-pub fn with_criu(name: &str, size: ClusterSize, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
+pub fn with_criu(
+    name: &str,
+    size: ClusterSize,
+    body: impl FnOnce(&mut Cluster) -> Result<()>,
+) -> Result<()> {
     with_cluster(name, size, |cluster| {
         cluster.engine = Some("criu".to_owned());
         body(cluster)
     })
 }
 
-/// Like [`with_cluster`], but limits the CPU and memory available to each node's tasks. The limits use manifest
-/// syntax.
+/// Like [`with_cluster`], but limits the CPU and memory available to each node's tasks. The limits
+/// use manifest syntax.
 pub fn with_limits(
     name: &str,
     size: ClusterSize,
@@ -83,12 +90,16 @@ pub fn with_limits(
     run(
         name,
         size,
-        NodeOptions { flags: &["--node-cpu", cpu, "--node-memory", memory], ..NodeOptions::default() },
+        NodeOptions {
+            flags: &["--node-cpu", cpu, "--node-memory", memory],
+            ..NodeOptions::default()
+        },
         body,
     )
 }
 
-/// Like [`with_cluster`], but the nodes hand their mounts over, so that files keep their device numbers.
+/// Like [`with_cluster`], but the nodes hand their mounts over, so that files keep their device
+/// numbers.
 pub fn with_handover(
     name: &str,
     size: ClusterSize,
@@ -97,9 +108,11 @@ pub fn with_handover(
     run(name, size, NodeOptions { hands_over_mounts: true, ..NodeOptions::default() }, body)
 }
 
-/// Like [`with_cluster`], on three machines that are each scheduler and node, and have a disk that can fail.
+/// Like [`with_cluster`], on three machines that are each scheduler and node, and have a disk that
+/// can fail.
 pub fn with_machines(name: &str, body: impl FnOnce(&mut Cluster) -> Result<()>) -> Result<()> {
-    let options = NodeOptions { flags: &["--colocated"], is_colocated: true, ..NodeOptions::default() };
+    let options =
+        NodeOptions { flags: &["--colocated"], is_colocated: true, ..NodeOptions::default() };
     run(name, ClusterSize { schedulers: 3, nodes: 3 }, options, body)
 }
 
@@ -132,7 +145,8 @@ fn run(
     let lock = lock(name)?;
     let before = HostSnapshot::capture();
     let mut cluster = Cluster::start(name, size, hardware, lock)?;
-    let result = body(&mut cluster).and_then(|()| cluster.audit().context("audit after the test failed"));
+    let result =
+        body(&mut cluster).and_then(|()| cluster.audit().context("audit after the test failed"));
     if let Err(error) = &result {
         // Print the error first, because long output may be truncated.
         eprintln!("{error:#}");
@@ -151,8 +165,8 @@ pub fn clusters_dir() -> PathBuf {
     "/var/lib/dray/e2e".into()
 }
 
-/// Locks a cluster name, so that a second run of a test waits instead of tearing down the first run's
-/// cluster.
+/// Locks a cluster name, so that a second run of a test waits instead of tearing down the first
+/// run's cluster.
 fn lock(name: &str) -> Result<File> {
     let home = clusters_dir();
     std::fs::create_dir_all(&home).with_context(|| home.display().to_string())?;
@@ -167,8 +181,9 @@ pub fn built_binary(name: &str) -> Result<PathBuf> {
     let own = std::env::current_exe().context("failed to find the current executable")?;
     let dirs = own.ancestors().skip(1).take(2);
     let found = dirs.map(|dir| dir.join(name)).find(|path| path.is_file());
-    found
-        .ok_or_else(|| anyhow!("{name} not found next to {}; build the whole workspace first", own.display()))
+    found.ok_or_else(|| {
+        anyhow!("{name} not found next to {}; build the whole workspace first", own.display())
+    })
 }
 
 /// Returns the directory with the workspace binaries from the same build as the running executable.
@@ -179,11 +194,20 @@ pub fn built_binaries_dir() -> Result<PathBuf> {
 
 impl Cluster {
     /// Starts a cluster in its own directory, and waits until all nodes are ready.
-    fn start(name: &str, size: ClusterSize, hardware: NodeOptions<'_>, lock: File) -> Result<Cluster> {
+    fn start(
+        name: &str,
+        size: ClusterSize,
+        hardware: NodeOptions<'_>,
+        lock: File,
+    ) -> Result<Cluster> {
         // The cluster's resource names are derived from the canonical path.
         let dir = clusters_dir().canonicalize()?.join(name);
-        let layout =
-            Layout { dir, schedulers: size.schedulers, nodes: size.nodes, colocated: hardware.is_colocated };
+        let layout = Layout {
+            dir,
+            schedulers: size.schedulers,
+            nodes: size.nodes,
+            colocated: hardware.is_colocated,
+        };
         let failpoints = layout.dir.join("failpoints");
         let mut cluster = Cluster {
             layout,
@@ -206,7 +230,9 @@ impl Cluster {
             }
         }
         let copying: &[&str] = if hardware.hands_over_mounts { &[] } else { &["--copy-files"] };
-        cluster.up_with(&[hardware.flags, copying].concat()).inspect_err(|_| cluster.print_diagnostics())?;
+        cluster
+            .up_with(&[hardware.flags, copying].concat())
+            .inspect_err(|_| cluster.print_diagnostics())?;
         // Disable the load balancer, because most tests control placement themselves.
         cluster.ctl(&["balancer", "--mode", "off"])?;
         cluster.markers = ClusterMarkers::of(&cluster)?;
@@ -229,8 +255,11 @@ impl Cluster {
         let Layout { schedulers, nodes, .. } = self.layout;
         let numbers = [schedulers.to_string(), nodes.to_string()];
         self.ctl(
-            &[&["local", "up", "--isolated", "--schedulers", &numbers[0], "--nodes", &numbers[1]], flags]
-                .concat(),
+            &[
+                &["local", "up", "--isolated", "--schedulers", &numbers[0], "--nodes", &numbers[1]],
+                flags,
+            ]
+            .concat(),
         )?;
         wait::until_ok("all nodes to be ready", DEFAULT_TIMEOUT, || {
             let ready = self.nodes()?.iter().filter(|node| node.liveness == "ready").count();
@@ -325,7 +354,12 @@ impl Cluster {
     pub fn ctl_with_stdin(&self, arguments: &[&str], input: &[u8]) -> Result<String> {
         let output = self.ctl_output(arguments, input)?;
         let stderr = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "clusterctl {} failed: {}", arguments.join(" "), stderr.trim());
+        ensure!(
+            output.status.success(),
+            "clusterctl {} failed: {}",
+            arguments.join(" "),
+            stderr.trim()
+        );
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
@@ -338,7 +372,8 @@ impl Cluster {
         let code = output.status.code();
         ensure!(
             code == Some(1),
-            "clusterctl {line}: expected exit code 1, got {}; stderr: {stderr:?}, stdout: {stdout:?}",
+            "clusterctl {line}: expected exit code 1, got {}; stderr: {stderr:?}, stdout: \
+             {stdout:?}",
             output.status
         );
         Ok(stderr)
@@ -346,8 +381,11 @@ impl Cluster {
 
     /// Runs `clusterctl` to completion and returns its output, whatever the exit status.
     pub fn ctl_output(&self, arguments: &[&str], input: &[u8]) -> Result<Output> {
-        let mut child =
-            self.command(arguments)?.stdin(Stdio::piped()).spawn().context("failed to start clusterctl")?;
+        let mut child = self
+            .command(arguments)?
+            .stdin(Stdio::piped())
+            .spawn()
+            .context("failed to start clusterctl")?;
         let mut stdin = child.stdin.take().context("stdin of clusterctl is not piped")?;
         let input = input.to_owned();
         // Ignore write errors: clusterctl may exit before it has read all input.
@@ -454,7 +492,8 @@ impl Cluster {
 
     /// Starts a migration with extra `clusterctl migrate` flags, and returns its name.
     pub fn migrate_with(&self, task: &str, target: &str, flags: &[&str]) -> Result<String> {
-        let known: Vec<String> = self.migrations()?.into_iter().map(|migration| migration.name).collect();
+        let known: Vec<String> =
+            self.migrations()?.into_iter().map(|migration| migration.name).collect();
         self.ctl(&[&["migrate", "--no-wait", task, "--to", target], flags].concat())?;
         let new = self.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
         Ok(new.with_context(|| format!("no new migration found for {task}"))?.name)
@@ -485,12 +524,13 @@ impl Cluster {
 
     // --- processes
 
-    /// Adds TOML to a node agent's config and restarts the agent. Top-level keys are prepended, and tables
-    /// are appended.
+    /// Adds TOML to a node agent's config and restarts the agent. Top-level keys are prepended, and
+    /// tables are appended.
     pub fn configure(&self, node: &str, text: &str) -> Result<()> {
         let path = self.layout.config(self.member(node)?);
         let old = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        let new = if text.starts_with('[') { [&old, "\n", text] } else { [text, "\n", &old] }.concat();
+        let new =
+            if text.starts_with('[') { [&old, "\n", text] } else { [text, "\n", &old] }.concat();
         std::fs::write(&path, new).with_context(|| path.display().to_string())?;
         self.kill(node)?;
         self.ctl(&["local", "start", node])?;
@@ -527,10 +567,14 @@ impl Cluster {
         process::kill_and_wait(self.pid(daemon)?)
     }
 
-    /// Waits up to 30 s until a node's agent logs that an instance is silent (doesn't report its state).
+    /// Waits up to 30 s until a node's agent logs that an instance is silent (doesn't report its
+    /// state).
     pub fn wait_for_silent_instance(&self, node: &str) -> Result<()> {
         wait::until_ok("the agent to detect a silent instance", DEFAULT_TIMEOUT, || {
-            ensure!(self.log(node)?.contains("stage=Unresponsive"), "agent has not logged a silent instance");
+            ensure!(
+                self.log(node)?.contains("stage=Unresponsive"),
+                "agent has not logged a silent instance"
+            );
             Ok(())
         })
     }
@@ -546,7 +590,8 @@ impl Cluster {
             // Ignore the exit code, which is 1 while a scheduler or node is down.
             let output = self.ctl_output(&["cluster", "status", "-o", "json"], b"")?;
             let status: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-            let schedulers = status["schedulers"].as_array().context("cluster status lists no schedulers")?;
+            let schedulers =
+                status["schedulers"].as_array().context("cluster status lists no schedulers")?;
             let leaders = schedulers.iter().filter(|scheduler| scheduler["leader"] == true);
             let mut names =
                 leaders.filter_map(|leader| Some(format!("scheduler-{}", leader["id"].as_u64()?)));
@@ -565,7 +610,12 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start_counter`], with the given delay between requests.
-    pub fn start_counter_every(&self, interval: Duration, task: &str, from: &str) -> Result<CounterClient> {
+    pub fn start_counter_every(
+        &self,
+        interval: Duration,
+        task: &str,
+        from: &str,
+    ) -> Result<CounterClient> {
         CounterClient::start(CounterConfig {
             netns: Some(self.netns(from)?),
             address: SocketAddr::new(self.task(task)?.ip.into(), 6379),
@@ -576,15 +626,21 @@ impl Cluster {
     }
 
     /// Sets a failpoint on a node. Dropping the returned guard removes it.
-    pub fn failpoint(&self, node: &str, point: FaultPoint, action: FaultAction) -> Result<Failpoint> {
+    pub fn failpoint(
+        &self,
+        node: &str,
+        point: FaultPoint,
+        action: FaultAction,
+    ) -> Result<Failpoint> {
         Failpoint::set(&self.dir().join("failpoints"), node, point, action)
     }
 
     /// Prints the cluster's objects and the tail of each daemon's log, for debugging a failure.
     fn print_diagnostics(&self) {
         for kind in ["tasks", "nodes", "migrations", "events"] {
-            let output =
-                self.ctl(&["get", kind, "-o", "wide"]).unwrap_or_else(|error| format!("{error:#}\n"));
+            let output = self
+                .ctl(&["get", kind, "-o", "wide"])
+                .unwrap_or_else(|error| format!("{error:#}\n"));
             eprint!("--- {kind}\n{output}");
         }
         for daemon in self.daemon_names() {

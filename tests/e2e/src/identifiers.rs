@@ -1,8 +1,11 @@
-//! Drives `identifiers.py`, which checks real programs that identify files by device and inode number.
+//! Drives `identifiers.py`, which checks real programs that identify files by device and inode
+//! number.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
 
 use crate::wait;
-use anyhow::{Result, ensure};
-use std::time::Duration;
 
 /// The script. It needs a volume at `/data`, and takes the programs' names as its arguments.
 pub const SCRIPT: &str = include_str!("identifiers.py");

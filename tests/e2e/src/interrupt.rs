@@ -1,12 +1,14 @@
 //! Ctrl-C handling: tears down the test cluster before the process exits.
 
-use crate::cluster::{built_binary, clusters_dir};
-use anyhow::{Context, Result};
-use nix::sys::signal::{SigSet, Signal};
 use std::process::Command;
 
-/// Makes SIGINT, SIGTERM and SIGHUP tear down the named cluster and then exit. Call this before starting any
-/// thread. Child processes don't inherit the blocked signals.
+use anyhow::{Context, Result};
+use nix::sys::signal::{SigSet, Signal};
+
+use crate::cluster::{built_binary, clusters_dir};
+
+/// Makes SIGINT, SIGTERM and SIGHUP tear down the named cluster and then exit. Call this before
+/// starting any thread. Child processes don't inherit the blocked signals.
 pub fn teardown_on_signal(cluster: &'static str) -> Result<()> {
     let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().collect();
     signals.thread_block().context("failed to block signals")?;

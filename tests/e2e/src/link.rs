@@ -1,9 +1,12 @@
-//! Makes the links between the nodes of a local cluster slow or lossy, in each node's network namespace.
+//! Makes the links between the nodes of a local cluster slow or lossy, in each node's network
+//! namespace.
 
-use crate::cluster::Cluster;
-use anyhow::{Context, Result, ensure};
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::cluster::Cluster;
 
 /// The interface that connects a node to the others (created by `dray-network`).
 const LINK: &str = "eth0";
@@ -15,8 +18,8 @@ pub struct BandwidthLimit {
 }
 
 impl BandwidthLimit {
-    /// Limits each node's egress to `rate`. Like a switch, the link queues packets for 10 ms and then drops
-    /// them.
+    /// Limits each node's egress to `rate`. Like a switch, the link queues packets for 10 ms and
+    /// then drops them.
     pub fn all(cluster: &Cluster, rate: &str) -> Result<BandwidthLimit> {
         let mut shaped = BandwidthLimit { namespaces: Vec::new() };
         for node in cluster.node_names() {
@@ -77,7 +80,11 @@ fn tc(namespace: &str, arguments: &[&str]) -> Result<()> {
         .args(arguments)
         .output()
         .context("failed to run tc")?;
-    ensure!(output.status.success(), "tc {arguments:?}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    ensure!(
+        output.status.success(),
+        "tc {arguments:?}: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(())
 }
 

@@ -1,15 +1,17 @@
-//! Packages the self-checking `dray-load` workload as an image, and provides a client for its control
-//! protocol.
+//! Packages the self-checking `dray-load` workload as an image, and provides a client for its
+//! control protocol.
 
-use crate::churn::ConnectionChurn;
-use crate::client::{connect_from, enter_netns};
-use crate::cluster::{Cluster, built_binary, repository};
-use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::churn::ConnectionChurn;
+use crate::client::{connect_from, enter_netns};
+use crate::cluster::{Cluster, built_binary, repository};
 
 /// The port on which `dray-load` serves control commands and `INCR`.
 pub const CONTROL_PORT: u16 = 6379;
@@ -33,7 +35,8 @@ pub struct LoadClient {
 impl LoadClient {
     /// Sends a command and returns the response. Times out after a minute.
     pub fn request(&mut self, command: &str) -> Result<String> {
-        writeln!(self.stream, "{command}").with_context(|| format!("failed to send command {command}"))?;
+        writeln!(self.stream, "{command}")
+            .with_context(|| format!("failed to send command {command}"))?;
         let mut line = String::new();
         let read = self
             .responses
@@ -75,8 +78,8 @@ impl Cluster {
         self.ctl(&["image", "import", &archive.to_string_lossy(), "--name", image]).map(drop)
     }
 
-    /// Connects to a task's `dray-load` from the network namespace of node `from`, and waits until it has
-    /// filled its memory.
+    /// Connects to a task's `dray-load` from the network namespace of node `from`, and waits until
+    /// it has filled its memory.
     pub fn load_client(&self, task: &str, from: &str) -> Result<LoadClient> {
         let stream = self.connect_tcp(task, CONTROL_PORT, from)?;
         let mut load = LoadClient { responses: BufReader::new(stream.try_clone()?), stream };
@@ -84,7 +87,8 @@ impl Cluster {
         Ok(load)
     }
 
-    /// Opens a TCP connection to a task from the network namespace of node `from`, retrying for up to 20 s.
+    /// Opens a TCP connection to a task from the network namespace of node `from`, retrying for up
+    /// to 20 s.
     pub fn connect_tcp(&self, task: &str, port: u16, from: &str) -> Result<TcpStream> {
         let address = SocketAddr::new(self.task(task)?.ip.into(), port);
         let netns = self.netns(from)?;
@@ -92,16 +96,16 @@ impl Cluster {
         thread.join().map_err(|_| anyhow::anyhow!("connect thread panicked"))?
     }
 
-    /// Waits until a task's `dray-load` listens, then starts `clients` clients that keep connecting to it
-    /// from node `from`.
+    /// Waits until a task's `dray-load` listens, then starts `clients` clients that keep connecting
+    /// to it from node `from`.
     pub fn start_churn(&self, task: &str, from: &str, clients: usize) -> Result<ConnectionChurn> {
         drop(self.connect_tcp(task, TCP_ECHO_PORT, from)?);
         let address = SocketAddr::new(self.task(task)?.ip.into(), TCP_ECHO_PORT);
         ConnectionChurn::start(&self.netns(from)?, address, clients)
     }
 
-    /// Creates a UDP socket in the network namespace of node `from`, connected to `to`, with a 500 ms read
-    /// timeout.
+    /// Creates a UDP socket in the network namespace of node `from`, connected to `to`, with a 500
+    /// ms read timeout.
     pub fn connect_udp(&self, to: SocketAddr, from: &str) -> Result<UdpSocket> {
         let netns = self.netns(from)?;
         let thread = std::thread::spawn(move || -> Result<UdpSocket> {
@@ -115,16 +119,19 @@ impl Cluster {
     }
 }
 
-/// Builds a root filesystem at `root` with the workspace binary `name` (without debug info) and its shared
-/// libraries.
+/// Builds a root filesystem at `root` with the workspace binary `name` (without debug info) and its
+/// shared libraries.
 pub fn build_rootfs(name: &str, root: &Path) -> Result<()> {
     for dir in ["bin", "dev", "etc", "proc", "root", "sys", "tmp", "var/tmp"] {
         std::fs::create_dir_all(root.join(dir)).with_context(|| dir.to_owned())?;
     }
     let path = built_binary(name)?;
     copy_without_debug_information(&path, &root.join("bin").join(name))?;
-    let output =
-        Command::new("ldd").arg(&path).current_dir(repository()).output().context("failed to run ldd")?;
+    let output = Command::new("ldd")
+        .arg(&path)
+        .current_dir(repository())
+        .output()
+        .context("failed to run ldd")?;
     let text = String::from_utf8_lossy(&output.stdout);
     // `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x...)`, `/lib64/ld-linux-x86-64.so.2 (0x...)`
     for library in text.split_whitespace().filter(|word| word.starts_with('/')) {
@@ -136,8 +143,8 @@ pub fn build_rootfs(name: &str, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Copies a binary without its debug info. Machines without build tools lack `strip`, but their binaries are
-/// already stripped.
+/// Copies a binary without its debug info. Machines without build tools lack `strip`, but their
+/// binaries are already stripped.
 fn copy_without_debug_information(from: &Path, to: &Path) -> Result<()> {
     match Command::new("strip").arg("--strip-debug").arg("-o").arg(to).arg(from).status() {
         Ok(status) => ensure!(status.success(), "strip failed: {status}"),

@@ -1,8 +1,9 @@
 //! Workload manifests for tests.
 
+use anyhow::{Context, Result};
+
 use crate::cluster::repository;
 use crate::load::IMAGE;
-use anyhow::{Context, Result};
 
 /// Reads the Redis example manifest that ships to users.
 pub fn redis_example() -> Result<String> {
@@ -62,8 +63,8 @@ spec:
     )
 }
 
-/// Returns a manifest for one task that runs a Python script as root. It may hold file locks, although
-/// the nodes of most test clusters copy files on one kernel.
+/// Returns a manifest for one task that runs a Python script as root. It may hold file locks,
+/// although the nodes of most test clusters copy files on one kernel.
 #[must_use]
 pub fn python(name: &str, program: &str) -> String {
     let container = serde_json::json!({
@@ -81,12 +82,19 @@ spec:
     )
 }
 
-/// Returns a manifest that runs `dray-load` with `arguments` and a memory limit. `migration` is the migration
-/// policy as a YAML mapping in braces.
+/// Returns a manifest that runs `dray-load` with `arguments` and a memory limit. `migration` is the
+/// migration policy as a YAML mapping in braces.
 #[must_use]
-pub fn load(name: &str, replicas: u32, arguments: &[&str], memory_mib: u64, migration: &str) -> String {
-    let takes_locks =
-        arguments.iter().any(|argument| argument.starts_with("--files") || *argument == "--everything");
+pub fn load(
+    name: &str,
+    replicas: u32,
+    arguments: &[&str],
+    memory_mib: u64,
+    migration: &str,
+) -> String {
+    let takes_locks = arguments
+        .iter()
+        .any(|argument| argument.starts_with("--files") || *argument == "--everything");
     let migration =
         migration.replacen('{', if takes_locks { "{ allowFileRenumbering: true," } else { "{" }, 1);
     let arguments = serde_json::Value::from(arguments.to_vec());

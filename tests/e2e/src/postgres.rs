@@ -1,12 +1,16 @@
-//! Runs PostgreSQL under pgbench and verifies that every acknowledged transaction is stored exactly once.
+//! Runs PostgreSQL under pgbench and verifies that every acknowledged transaction is stored exactly
+//! once.
 //!
-//! pgbench keeps its connections open and never reconnects. Each transaction adds the same amount to an
-//! account, a teller and a branch, and inserts a history row, so a SQL query can check consistency.
+//! pgbench keeps its connections open and never reconnects. Each transaction adds the same amount
+//! to an account, a teller and a branch, and inserts a history row, so a SQL query can check
+//! consistency.
+
+use std::ops::Range;
+
+use anyhow::{Context, Result, ensure};
 
 use crate::app_fixture::AppFixture;
 use crate::client::{ClientStats, SlowReply};
-use anyhow::{Context, Result, ensure};
-use std::ops::Range;
 
 /// Number of connections that pgbench holds open.
 pub const CONNECTIONS: u32 = 8;
@@ -56,8 +60,8 @@ fn connection_flags(stage: &impl PostgresClient) -> Result<String> {
     Ok(format!("-h {} -U postgres", stage.host()?))
 }
 
-/// Waits up to a minute for PostgreSQL, then creates pgbench's tables. Each unit of `scale` adds 100,000
-/// accounts (15 MB).
+/// Waits up to a minute for PostgreSQL, then creates pgbench's tables. Each unit of `scale` adds
+/// 100,000 accounts (15 MB).
 pub fn init_pgbench(stage: &AppFixture<'_>, scale: u32) -> Result<()> {
     let host = connection_flags(stage)?;
     stage.run_until_ok(&format!("psql {host} -c 'SELECT 1'"))?;
@@ -70,7 +74,8 @@ pub fn init_pgbench(stage: &AppFixture<'_>, scale: u32) -> Result<()> {
 /// Returns a script that runs pgbench until `/tmp/stop` exists, and then prints pgbench's summary.
 pub fn pgbench_script(stage: &impl PostgresClient, flags: &str) -> Result<String> {
     let host = connection_flags(stage)?;
-    // pgbench treats SIGALRM as the end of its run time, so each connection finishes its transaction.
+    // pgbench treats SIGALRM as the end of its run time, so each connection finishes its
+    // transaction.
     Ok(format!(
         "rm -f {LOG}*
         pgbench {host} -c {CONNECTIONS} {flags} -n -j 2 -T 7200 -l --log-prefix={LOG} >/tmp/said 2>&1 & p=$!
@@ -79,17 +84,19 @@ pub fn pgbench_script(stage: &impl PostgresClient, flags: &str) -> Result<String
     ))
 }
 
-/// Builds client statistics from pgbench's summary and transaction log. `last` is the number of transactions
-/// that the server holds.
+/// Builds client statistics from pgbench's summary and transaction log. `last` is the number of
+/// transactions that the server holds.
 pub fn pgbench_stats(
     stage: &impl PostgresClient,
     summary: &str,
     totals: DatabaseTotals,
 ) -> Result<ClientStats> {
-    let slow =
-        stage.shell(&format!("cat {LOG}.* | awk '$3 >= {SLOW_TRANSACTION_US} {{ print $3, $5, $6 }}'"))?;
+    let slow = stage.shell(&format!(
+        "cat {LOG}.* | awk '$3 >= {SLOW_TRANSACTION_US} {{ print $3, $5, $6 }}'"
+    ))?;
     let stalls = slow.lines().map(|line| {
-        parse_slow_transaction(line).with_context(|| format!("invalid line in pgbench's log: {line:?}"))
+        parse_slow_transaction(line)
+            .with_context(|| format!("invalid line in pgbench's log: {line:?}"))
     });
     Ok(ClientStats {
         requests: processed_count(summary)
@@ -103,7 +110,8 @@ pub fn pgbench_stats(
 /// Counts the transactions in pgbench's log that ended within a span of Unix time.
 pub fn transactions_during(stage: &impl PostgresClient, span_us: Range<u64>) -> Result<u32> {
     let Range { start, end } = span_us;
-    let count = format!("cat {LOG}.* | awk '{{ at = $5 * 1e6 + $6 }} {start} <= at && at < {end}' | wc -l");
+    let count =
+        format!("cat {LOG}.* | awk '{{ at = $5 * 1e6 + $6 }} {start} <= at && at < {end}' | wc -l");
     Ok(stage.shell(&count)?.trim().parse()?)
 }
 
@@ -142,13 +150,15 @@ fn parse_slow_transaction(line: &str) -> Option<SlowReply> {
 
 /// Runs the SQL consistency check.
 pub fn query_totals(stage: &impl PostgresClient) -> Result<DatabaseTotals> {
-    let answer = stage.shell(&format!("psql {} -A -t -c \"{TOTALS_QUERY}\"", connection_flags(stage)?))?;
+    let answer =
+        stage.shell(&format!("psql {} -A -t -c \"{TOTALS_QUERY}\"", connection_flags(stage)?))?;
     parse_totals(answer.trim()).with_context(|| format!("unexpected psql output: {answer}"))
 }
 
 /// Parses a psql row such as `t|4711|80000000|0`.
 fn parse_totals(line: &str) -> Option<DatabaseTotals> {
-    let [balance, transactions, bytes, checksum_failures] = line.split('|').collect::<Vec<_>>()[..] else {
+    let [balance, transactions, bytes, checksum_failures] = line.split('|').collect::<Vec<_>>()[..]
+    else {
         return None;
     };
     Some(DatabaseTotals {
@@ -159,10 +169,13 @@ fn parse_totals(line: &str) -> Option<DatabaseTotals> {
     })
 }
 
-/// Runs `pg_amcheck` to verify the structure of every table and index, and that every row is indexed.
+/// Runs `pg_amcheck` to verify the structure of every table and index, and that every row is
+/// indexed.
 pub fn check_files(stage: &impl PostgresClient) -> Result<()> {
-    let check =
-        format!("pg_amcheck {} --install-missing --heapallindexed postgres", connection_flags(stage)?);
+    let check = format!(
+        "pg_amcheck {} --install-missing --heapallindexed postgres",
+        connection_flags(stage)?
+    );
     stage.shell(&check).context("pg_amcheck failed").map(drop)
 }
 
@@ -175,7 +188,10 @@ pub fn verify_consistency(tally: &ClientStats, totals: DatabaseTotals) -> Result
         tally.last,
         tally.requests
     );
-    ensure!(totals.balances_match && totals.checksum_failures == 0, "database is inconsistent: {totals:?}");
+    ensure!(
+        totals.balances_match && totals.checksum_failures == 0,
+        "database is inconsistent: {totals:?}"
+    );
     Ok(())
 }
 
@@ -192,10 +208,14 @@ latency average = 7.120 ms";
 
     #[test]
     fn parses_pgbench_count_and_errors() {
-        assert_eq!((processed_count(PGBENCH_OUTPUT), error_lines(PGBENCH_OUTPUT)), (Some(4711), vec![]));
+        assert_eq!(
+            (processed_count(PGBENCH_OUTPUT), error_lines(PGBENCH_OUTPUT)),
+            (Some(4711), vec![])
+        );
         for complaint in [
             "number of failed transactions: 2 (0.100%)",
-            "pgbench: error: client 3 aborted in command 4 (SQL) of script 0; perhaps the backend died",
+            "pgbench: error: client 3 aborted in command 4 (SQL) of script 0; perhaps the backend \
+             died",
             "Run was aborted; the above results are incomplete.",
         ] {
             assert_eq!(error_lines(&format!("{PGBENCH_OUTPUT}\n{complaint}")), [complaint]);
@@ -206,7 +226,10 @@ latency average = 7.120 ms";
     #[test]
     fn parses_transaction_log_line() {
         for (line, read) in [
-            ("61000 1700000000 61007", Some(SlowReply { at_us: 1_700_000_000_000_007, took_us: 61_000 })),
+            (
+                "61000 1700000000 61007",
+                Some(SlowReply { at_us: 1_700_000_000_000_007, took_us: 61_000 }),
+            ),
             ("61000 1700000000", None),
             ("x 1 2", None),
         ] {

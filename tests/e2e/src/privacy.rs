@@ -1,13 +1,15 @@
-//! Checks that unprivileged local users can't read a node's files, such as tasks' environments, logs and
-//! data.
+//! Checks that unprivileged local users can't read a node's files, such as tasks' environments,
+//! logs and data.
 
-use crate::cluster::Cluster;
-use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// Script that lists the files that `nobody` can read under the node's run directory and data subdirectories. It
-/// starts at the subdirectories, because a production data directory is world-searchable but a local cluster's
-/// isn't.
+use anyhow::{Context, Result, ensure};
+
+use crate::cluster::Cluster;
+
+/// Script that lists the files that `nobody` can read under the node's run directory and data
+/// subdirectories. It starts at the subdirectories, because a production data directory is
+/// world-searchable but a local cluster's isn't.
 const LIST_READABLE: &str = r#"exec find /run/dray "$1"/*/ -xdev -ignore_readdir_race -type d ! -perm -o=x -prune \
     -o -type f -size +0 '(' -perm -o=r -o -uid 65534 -o -gid 65534 ')' -print"#;
 

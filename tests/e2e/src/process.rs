@@ -1,12 +1,13 @@
 //! Inspects and signals this machine's processes through `/proc`.
 
+use std::collections::BTreeSet;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context, Result, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use std::collections::BTreeSet;
-use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
 
 /// A snapshot of one process.
 #[derive(Debug, Clone)]
@@ -26,7 +27,8 @@ pub fn all() -> Vec<Process> {
 
 /// Reads one process. Returns `None` if it has exited, or is a zombie or kernel thread.
 fn read(pid: i32) -> Option<Process> {
-    let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|line| !line.is_empty())?;
+    let line =
+        std::fs::read(format!("/proc/{pid}/cmdline")).ok().filter(|line| !line.is_empty())?;
     let arguments = line.split(|byte| *byte == 0).filter(|part| !part.is_empty());
     Some(Process {
         pid,
@@ -45,7 +47,8 @@ impl Process {
     /// Reads the process's cgroup path in each hierarchy. Empty if the process has exited.
     #[must_use]
     pub fn cgroups(&self) -> Vec<PathBuf> {
-        let text = std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
+        let text =
+            std::fs::read_to_string(format!("/proc/{}/cgroup", self.pid)).unwrap_or_default();
         text.lines().filter_map(|line| line.splitn(3, ':').nth(2)).map(PathBuf::from).collect()
     }
 
@@ -72,12 +75,13 @@ impl Process {
 /// Returns the PIDs of the daemons whose config files are under `dir`.
 #[must_use]
 pub fn daemons_of(dir: &Path) -> Vec<i32> {
-    let daemons: Vec<Process> = all().into_iter().filter(|process| process.is_daemon_of(dir)).collect();
+    let daemons: Vec<Process> =
+        all().into_iter().filter(|process| process.is_daemon_of(dir)).collect();
     without_forks(daemons.iter().map(|process| (process.pid, parent_of(process.pid))).collect())
 }
 
-/// Takes (PID, parent PID) pairs and drops the processes whose parent is also in the list. Between fork and
-/// exec, such a child looks like its parent.
+/// Takes (PID, parent PID) pairs and drops the processes whose parent is also in the list. Between
+/// fork and exec, such a child looks like its parent.
 fn without_forks(found: Vec<(i32, Option<i32>)>) -> Vec<i32> {
     let pids: BTreeSet<i32> = found.iter().map(|(pid, _)| *pid).collect();
     let original = |(pid, parent): (i32, Option<i32>)| {
@@ -150,22 +154,26 @@ impl Drop for StoppedProcess {
 #[must_use]
 pub fn namespaces(pid: i32) -> BTreeSet<u64> {
     use std::os::unix::fs::MetadataExt;
-    let inode = |kind: &str| std::fs::metadata(format!("/proc/{pid}/ns/{kind}")).map(|meta| meta.ino());
+    let inode =
+        |kind: &str| std::fs::metadata(format!("/proc/{pid}/ns/{kind}")).map(|meta| meta.ino());
     ["net", "mnt"].into_iter().filter_map(|kind| inode(kind).ok()).collect()
 }
 
-/// Returns whether a process has exited or has SIGKILL pending, so that it will execute no more instructions.
+/// Returns whether a process has exited or has SIGKILL pending, so that it will execute no more
+/// instructions.
 #[must_use]
 pub fn is_dying(pid: i32) -> bool {
     let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return true };
-    let field =
-        |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim();
+    let field = |name: &str| {
+        status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim()
+    };
     let pending = |name: &str| u64::from_str_radix(field(name), 16).unwrap_or(0);
     let ended = field("State:").starts_with(['Z', 'X']);
     ended || (pending("SigPnd:") | pending("ShdPnd:")) & (1 << 8) != 0
 }
 
-/// Returns whether the freezer has stopped a process's whole cgroup. Also true if the process has exited.
+/// Returns whether the freezer has stopped a process's whole cgroup. Also true if the process has
+/// exited.
 #[must_use]
 pub fn is_frozen(pid: i32) -> bool {
     freezer_has(pid, ("freezer.state", "FROZEN"), ("cgroup.events", "frozen 1"))
@@ -179,22 +187,25 @@ pub fn is_set_to_freeze(pid: i32) -> bool {
     freezer_has(pid, ("freezer.self_freezing", "1"), ("cgroup.freeze", "1"))
 }
 
-/// Looks for a line in a file of a process's freezer. `v1` and `v2` are the file and the line for each cgroup version.
+/// Looks for a line in a file of a process's freezer. `v1` and `v2` are the file and the line for
+/// each cgroup version.
 fn freezer_has(pid: i32, v1: (&str, &str), v2: (&str, &str)) -> bool {
     let Ok(text) = std::fs::read_to_string(format!("/proc/{pid}/cgroup")) else { return true };
     let has = |top: &str, path: &str, (file, wanted): (&str, &str)| {
         std::fs::read_to_string(format!("/sys/fs/cgroup{top}{path}/{file}"))
             .is_ok_and(|text| text.lines().any(|line| line == wanted))
     };
-    text.lines().filter_map(|line| line.split_once(':')).any(|(_, line)| match line.split_once(':') {
-        Some(("freezer", path)) => has("/freezer", path, v1),
-        Some(("", path)) => has("", path, v2) || has("/unified", path, v2),
-        Some(_) | None => false,
+    text.lines().filter_map(|line| line.split_once(':')).any(|(_, line)| {
+        match line.split_once(':') {
+            Some(("freezer", path)) => has("/freezer", path, v1),
+            Some(("", path)) => has("", path, v2) || has("/unified", path, v2),
+            Some(_) | None => false,
+        }
     })
 }
 
-/// Sends SIGKILL and waits up to 10 s until all threads have exited. Waits on a pidfd, because a process with
-/// no memory or command line in `/proc` may still be closing its files.
+/// Sends SIGKILL and waits up to 10 s until all threads have exited. Waits on a pidfd, because a
+/// process with no memory or command line in `/proc` may still be closing its files.
 pub fn kill_and_wait(pid: i32) -> Result<()> {
     let known = Pid::from_raw(pid).with_context(|| format!("invalid PID {pid}"))?;
     let process = match pidfd_open(known, PidfdFlags::empty()) {

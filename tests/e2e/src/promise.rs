@@ -1,9 +1,17 @@
-//! Dray's promise: every machine reboots in turn, and no client notices. Runs on a local cluster and on VMs.
+//! Dray's promise: every machine reboots in turn, and no client notices. Runs on a local cluster
+//! and on VMs.
 //!
 //! ```text
 //! client machine --HTTPS, WebSockets--> ingress --> shop        pgbench --> postgres
 //! client machine <--one TCP connection-- caller
 //! ```
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::cluster::{Cluster, repository};
 use crate::manifest::without_min_ready;
@@ -12,11 +20,6 @@ use crate::postgres::{self, PostgresClient};
 use crate::shop::{self, Traffic};
 use crate::view::{List, Migration, Task};
 use crate::wait;
-use anyhow::{Context as _, Result, ensure};
-use serde::de::DeserializeOwned;
-use serde_json::json;
-use std::fmt;
-use std::time::{Duration, Instant};
 
 /// The container images that the cluster must have.
 pub const IMAGES: [&str; 3] = ["caddy", "postgres", "python"];
@@ -31,7 +34,8 @@ while data := c.recv(99): c.sendall(data)
 time.sleep(3600)
 "#;
 
-/// Accepts the caller's connection, and uses it all the time. Prints the longest wait in milliseconds.
+/// Accepts the caller's connection, and uses it all the time. Prints the longest wait in
+/// milliseconds.
 const CALLED: &str = r#"
 import select, socket, sys, time
 socket.setdefaulttimeout(600); c, _ = socket.create_server(("", 9000)).accept(); print("ready"); n = longest = 0
@@ -130,12 +134,15 @@ impl PostgresClient for Pgbench<'_> {
     }
 }
 
-/// Starts the workloads and their clients, calls `reboot`, and fails if a client has noticed more than a pause.
+/// Starts the workloads and their clients, calls `reboot`, and fails if a client has noticed more
+/// than a pause.
 pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -> Result<Report> {
     let address = deploy(site, load)?;
     let pgbench = Pgbench(site);
     // A busy emulated machine may be too slow for the clocks of the idle ones.
-    let ca = wait::until("the ingress's CA", TIMEOUT, || site.clusterctl(&["ingress", "ca"], "").map(Some))?;
+    let ca = wait::until("the ingress's CA", TIMEOUT, || {
+        site.clusterctl(&["ingress", "ca"], "").map(Some)
+    })?;
     let websockets = load.websockets.to_string();
     let outside = site.script(CALLED, &[])?;
     let web = site.script(shop::CLIENTS, &[&address, HOST, &ca, &websockets, "4", "0"])?;
@@ -146,14 +153,15 @@ pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -
     let took = started.elapsed();
     let web = Traffic::check(&web()?)?;
     let longest_outside = outside()?.parse()?;
-    let summary =
-        pgbench.shell("touch /tmp/stop; until [ -e /tmp/done ]; do sleep 0.2; done; cat /tmp/said")?;
+    let summary = pgbench
+        .shell("touch /tmp/stop; until [ -e /tmp/done ]; do sleep 0.2; done; cat /tmp/said")?;
     let totals = postgres::query_totals(&pgbench)?;
     let tally = postgres::pgbench_stats(&pgbench, &summary, totals)?;
     postgres::verify_consistency(&tally, totals)?;
     postgres::check_files(&pgbench)?;
     let tasks: Vec<Task> = list(site, "tasks")?;
-    let restarted: Vec<_> = tasks.iter().filter(|task| task.restarts > 0).map(|task| &task.name).collect();
+    let restarted: Vec<_> =
+        tasks.iter().filter(|task| task.restarts > 0).map(|task| &task.name).collect();
     ensure!(restarted.is_empty(), "restarted: {restarted:?}");
     let migrations = list::<Migration>(site, "migrations")?.split_off(earlier);
     Ok(Report {
@@ -161,7 +169,11 @@ pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -
         took,
         tasks: tasks.len(),
         migrations: migrations.len(),
-        longest_freeze: migrations.iter().map(|migration| migration.freeze_us / 1000).max().unwrap_or(0),
+        longest_freeze: migrations
+            .iter()
+            .map(|migration| migration.freeze_us / 1000)
+            .max()
+            .unwrap_or(0),
         web,
         transactions: tally.requests,
         longest_transaction: tally.max_latency_us(0, u64::MAX) / 1000,
@@ -172,11 +184,13 @@ pub fn check(site: &dyn Site, load: Load, reboot: impl FnOnce() -> Result<()>) -
 /// Returns the ingress's address.
 fn deploy(site: &dyn Site, load: Load) -> Result<String> {
     let (net, _) = site.client_address().rsplit_once('.').context("invalid client address")?;
-    let apply =
-        |manifest: &str| site.clusterctl(&["apply", "-f", "-", "--timeout", "15m"], manifest).map(drop);
+    let apply = |manifest: &str| {
+        site.clusterctl(&["apply", "-f", "-", "--timeout", "15m"], manifest).map(drop)
+    };
     apply(&shop::pool(&format!("{net}.150-{net}.159")))?;
     site.clusterctl(&["ingress", "enable", "--timeout", "15m"], "")?;
-    let database = without_min_ready(&std::fs::read_to_string(repository().join("examples/postgres.yaml"))?);
+    let database =
+        without_min_ready(&std::fs::read_to_string(repository().join("examples/postgres.yaml"))?);
     apply(&if load.is_emulated {
         database.replace("interval: 5s", "interval: 30s, timeout: 30s")
     } else {
@@ -185,11 +199,11 @@ fn deploy(site: &dyn Site, load: Load) -> Result<String> {
     let benchmark =
         postgres::pgbench_script(&Pgbench(site), &format!("-R {}", load.transactions_per_second))?;
     let script = format!(
-        "until pgbench -h postgres -U postgres -i -q; do sleep 1; done; ({benchmark}); touch /tmp/done; exec sleep 3600"
+        "until pgbench -h postgres -U postgres -i -q; do sleep 1; done; ({benchmark}); touch \
+         /tmp/done; exec sleep 3600"
     );
     let workload = |name: &str, floating_ip: &str, image: &str, command: &[&str]| {
-        let template =
-            json!({ "terminationGracePeriod": "0s", "containers": [{ "image": image, "command": command }] });
+        let template = json!({ "terminationGracePeriod": "0s", "containers": [{ "image": image, "command": command }] });
         let spec = json!({ "floatingIP": floating_ip, "update": { "minReady": "0s" }, "template": template });
         json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec })
             .to_string()
@@ -197,14 +211,21 @@ fn deploy(site: &dyn Site, load: Load) -> Result<String> {
     let manifests = [
         shop::manifest("shop", 2, &json!([{ "host": HOST, "port": 8000 }])),
         workload("pgbench", "", "postgres:15", &["sh", "-c", &script]),
-        workload("caller", "auto", "python:3.11", &["/usr/bin/python3", "-c", CALLER, site.client_address()]),
+        workload(
+            "caller",
+            "auto",
+            "python:3.11",
+            &["/usr/bin/python3", "-c", CALLER, site.client_address()],
+        ),
     ];
-    let relaxed = r#""spec":{"migration":{"downtimeBudget":"2s","timeout":"1m","onTimeout":"force"},"#;
+    let relaxed =
+        r#""spec":{"migration":{"downtimeBudget":"2s","timeout":"1m","onTimeout":"force"},"#;
     let manifests = manifests.join("\n---\n");
     apply(&if load.is_emulated { manifests.replace(r#""spec":{"#, relaxed) } else { manifests })?;
     Ok(format!("{net}.150"))
 }
 
 fn list<T: DeserializeOwned>(site: &dyn Site, kind: &str) -> Result<Vec<T>> {
-    Ok(serde_json::from_str::<List<T>>(&site.clusterctl(&["get", kind, "-A", "-o", "json"], "")?)?.items)
+    Ok(serde_json::from_str::<List<T>>(&site.clusterctl(&["get", kind, "-A", "-o", "json"], "")?)?
+        .items)
 }

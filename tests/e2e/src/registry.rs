@@ -1,17 +1,19 @@
-//! Runs Debian's `docker-registry` in the network namespace of a cluster's `client` member, and builds test
-//! images for it.
+//! Runs Debian's `docker-registry` in the network namespace of a cluster's `client` member, and
+//! builds test images for it.
 
 pub mod proxy;
 
-use crate::client::{connect_from, enter_netns};
-use crate::cluster::Cluster;
-use anyhow::{Context, Result, anyhow, ensure};
-use dray_image::{Digest, OCI_MANIFEST, Platform};
-use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use dray_image::{Digest, OCI_MANIFEST, Platform};
+use serde_json::{Value, json};
+
+use crate::client::{connect_from, enter_netns};
+use crate::cluster::Cluster;
 
 /// Username for the private registry.
 pub const USER: &str = "alice";
@@ -36,20 +38,22 @@ pub struct Layer {
 }
 
 impl Registry {
-    /// Starts a registry without TLS or authentication. Registries that share `dir` serve the same images.
+    /// Starts a registry without TLS or authentication. Registries that share `dir` serve the same
+    /// images.
     pub fn plain(cluster: &Cluster, dir: &Path) -> Result<Registry> {
         Registry::start(cluster, dir, 5000, json!({}))
     }
 
-    /// Starts a registry with TLS and basic authentication. Its self-signed certificate is `registry.pem` in
-    /// `dir`.
+    /// Starts a registry with TLS and basic authentication. Its self-signed certificate is
+    /// `registry.pem` in `dir`.
     pub fn private(cluster: &Cluster, dir: &Path) -> Result<Registry> {
         let ip = cluster.member("client")?.underlay();
         let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout registry.key";
         sh(
             dir,
             &format!(
-                "openssl req -x509 {key} -subj /CN=registry -addext subjectAltName=IP:{ip} -out registry.pem"
+                "openssl req -x509 {key} -subj /CN=registry -addext subjectAltName=IP:{ip} -out \
+                 registry.pem"
             ),
         )?;
         sh(dir, &format!("htpasswd -Bbc users {USER} {PASSWORD}"))?;
@@ -69,8 +73,12 @@ impl Registry {
         let file = dir.join(format!("{port}.yaml"));
         std::fs::write(&file, serde_json::to_string_pretty(&config)?)?;
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net={}", netns.display())).args(["docker-registry", "serve"]).arg(file);
-        let process = command.current_dir(dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        command
+            .arg(format!("--net={}", netns.display()))
+            .args(["docker-registry", "serve"])
+            .arg(file);
+        let process =
+            command.current_dir(dir).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
         let registry = Registry { address, netns, process };
         registry
             .connect()
@@ -81,12 +89,13 @@ impl Registry {
     /// Returns the number of bytes sent to the cluster from the registries' network namespace.
     pub fn sent_bytes(&self) -> Result<usize> {
         let links = std::fs::read_to_string(format!("/proc/{}/net/dev", self.process.id()))?;
-        let sent = links.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().nth(8));
+        let sent =
+            links.split_once("eth0:").and_then(|(_, counts)| counts.split_whitespace().nth(8));
         Ok(sent.context("eth0 not found in the registry's network namespace")?.parse()?)
     }
 
-    /// Pushes an image for the host's architecture to a plain registry as `name:tag`. Returns the manifest's
-    /// descriptor.
+    /// Pushes an image for the host's architecture to a plain registry as `name:tag`. Returns the
+    /// manifest's descriptor.
     pub fn put_image(&self, reference: &str, layers: &[&Layer]) -> Result<Value> {
         let diff_ids: Vec<_> = layers.iter().map(|layer| &layer.diff_id).collect();
         let config = json!({
@@ -102,8 +111,8 @@ impl Registry {
         self.put_artifact(reference, &config, &layers.iter().map(put).collect::<Result<Vec<_>>>()?)
     }
 
-    /// Pushes a config blob, and a manifest that references it and the already pushed `layers`. Returns the
-    /// manifest's descriptor.
+    /// Pushes a config blob, and a manifest that references it and the already pushed `layers`.
+    /// Returns the manifest's descriptor.
     pub fn put_artifact(&self, reference: &str, config: &Value, layers: &[Value]) -> Result<Value> {
         let config = self.put_blob(
             reference,
@@ -133,12 +142,17 @@ impl Registry {
         let name = reference.split(':').next().unwrap_or_default();
         let digest = Digest::of(bytes);
         if self.send_request(&format!("HEAD /v2/{name}/blobs/{digest}"), format, b"").is_err() {
-            let response = self.send_request(&format!("POST /v2/{name}/blobs/uploads/"), format, b"")?;
+            let response =
+                self.send_request(&format!("POST /v2/{name}/blobs/uploads/"), format, b"")?;
             let location = response
                 .lines()
                 .find_map(|line| line.strip_prefix("Location: "))
                 .context("upload response has no Location header")?;
-            self.send_request(&format!("PUT {location}&digest={digest}"), "application/octet-stream", bytes)?;
+            self.send_request(
+                &format!("PUT {location}&digest={digest}"),
+                "application/octet-stream",
+                bytes,
+            )?;
         }
         Ok(descriptor(format, bytes))
     }
@@ -174,7 +188,8 @@ impl Layer {
     /// Builds a layer with a shell and a few commands. Requires busybox-static on the host.
     pub fn shell() -> Result<Layer> {
         Layer::from_script(
-            "mkdir bin; cp /bin/busybox bin; for name in sh cat sleep true; do ln -s busybox bin/$name; done",
+            "mkdir bin; cp /bin/busybox bin; for name in sh cat sleep true; do ln -s busybox \
+             bin/$name; done",
         )
     }
 
@@ -183,7 +198,9 @@ impl Layer {
         let dir = tempfile::tempdir()?;
         sh(
             dir.path(),
-            &format!("mkdir root; cd root; {script}; tar -cf ../layer .; gzip --fast --keep ../layer"),
+            &format!(
+                "mkdir root; cd root; {script}; tar -cf ../layer .; gzip --fast --keep ../layer"
+            ),
         )?;
         let read = |name| std::fs::read(dir.path().join(name));
         Ok(Layer { blob: read("layer.gz")?, diff_id: Digest::of(&read("layer")?) })
@@ -200,7 +217,8 @@ pub fn sh(dir: &Path, script: &str) -> Result<String> {
 /// Runs `work` on a thread in a network namespace. Threads and processes that it starts inherit the
 /// namespace.
 pub fn in_netns<T: Send>(netns: &Path, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-    let ended = std::thread::scope(|scope| scope.spawn(|| enter_netns(netns).and_then(|()| work())).join());
+    let ended =
+        std::thread::scope(|scope| scope.spawn(|| enter_netns(netns).and_then(|()| work())).join());
     ended.map_err(|_| anyhow!("network namespace thread panicked"))?
 }
 

@@ -1,13 +1,16 @@
-//! A web application behind the ingress, and clients that notice every failed request and broken connection.
+//! A web application behind the ingress, and clients that notice every failed request and broken
+//! connection.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use crate::cluster::Cluster;
 use crate::outside::Script;
 use crate::wait;
-use anyhow::{Context as _, Result, ensure};
-use serde::Deserialize;
-use serde_json::{Value, json};
-use std::path::PathBuf;
-use std::time::Duration;
 
 /// The ingress's floating IP.
 pub const ADDRESS: &str = "10.77.0.150";
@@ -32,7 +35,10 @@ impl Traffic {
     /// Parses the clients' report, and fails if they have seen a failure.
     pub fn check(report: &str) -> Result<Traffic> {
         let traffic: Traffic = serde_json::from_str(report).with_context(|| report.to_owned())?;
-        ensure!(traffic.failures.is_empty() && traffic.requests + traffic.messages > 0, "{traffic:?}");
+        ensure!(
+            traffic.failures.is_empty() && traffic.requests + traffic.messages > 0,
+            "{traffic:?}"
+        );
         Ok(traffic)
     }
 }
@@ -42,7 +48,8 @@ impl Traffic {
 pub fn pool(addresses: &str) -> String {
     let net = addresses.split('.').take(3).collect::<Vec<_>>().join(".");
     format!(
-        "{{apiVersion: dray/v1, kind: IpPool, metadata: {{name: lan}}, spec: {{network: {net}.0/24, addresses: [{addresses}]}}}}"
+        "{{apiVersion: dray/v1, kind: IpPool, metadata: {{name: lan}}, spec: {{network: \
+         {net}.0/24, addresses: [{addresses}]}}}}"
     )
 }
 
@@ -88,8 +95,13 @@ impl Cluster {
         Ok(path)
     }
 
-    /// Starts the clients with a number of WebSockets and of workers, which send at least `requests` requests.
-    pub fn start_clients(&self, host: &str, [websockets, workers, requests]: [u32; 3]) -> Result<Script> {
+    /// Starts the clients with a number of WebSockets and of workers, which send at least
+    /// `requests` requests.
+    pub fn start_clients(
+        &self,
+        host: &str,
+        [websockets, workers, requests]: [u32; 3],
+    ) -> Result<Script> {
         let [ca, websockets, workers, requests] = [
             self.ctl(&["ingress", "ca"])?,
             websockets.to_string(),

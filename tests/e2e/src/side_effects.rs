@@ -1,15 +1,17 @@
 //! Checks that a dry run, a canceled migration and a checkpoint leave a task as it was.
 
-use crate::cluster::Cluster;
-use crate::cluster::faults::{FaultAction, FaultPoint};
-use crate::process::{self, StoppedProcess};
-use crate::wait;
-use anyhow::{Context, Result, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::cluster::Cluster;
+use crate::cluster::faults::{FaultAction, FaultPoint};
+use crate::process::{self, StoppedProcess};
+use crate::wait;
 
 /// How much memory a process may gain. Injected system calls write to its code and its stack.
 const PROCESS_SLACK_KIB: u64 = 64;
@@ -23,7 +25,10 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_FIELDS: [&str; 5] = ["Threads:", "TracerPid:", "SigCgt:", "Seccomp:", "Cpus_allowed:"];
 /// The limits of each controller, in cgroup v1 and v2.
 const CGROUP_FILES: [(&str, &[&str]); 3] = [
-    ("memory", &["memory.limit_in_bytes", "memory.memsw.limit_in_bytes", "memory.max", "memory.swap.max"]),
+    (
+        "memory",
+        &["memory.limit_in_bytes", "memory.memsw.limit_in_bytes", "memory.max", "memory.swap.max"],
+    ),
     ("cpu", &["cpu.cfs_quota_us", "cpu.cfs_period_us", "cpu.max"]),
     ("pids", &["pids.max"]),
 ];
@@ -64,7 +69,12 @@ pub fn check_no_side_effects(cluster: &Cluster, task: &str, target: &str) -> Res
 }
 
 /// Lets a migration pre-copy and dump a task, and then cancels it.
-pub fn cancel_after_dump(cluster: &Cluster, task: &str, target: &str, flags: &[&str]) -> Result<()> {
+pub fn cancel_after_dump(
+    cluster: &Cluster,
+    task: &str,
+    target: &str,
+    flags: &[&str],
+) -> Result<()> {
     let source = cluster.task(task)?.node;
     let dumped = cluster.failpoint(&source, FaultPoint::SourceFrozen, FaultAction::Pause)?;
     let name = cluster.migrate_with(task, target, flags)?;
@@ -107,8 +117,8 @@ fn stop_processes(cluster: &Cluster, task: &str) -> Result<Vec<StoppedProcess>> 
 
 fn has_stopped(pid: i32) -> bool {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    let mut states =
-        threads.filter_map(|thread| process::field(thread.file_name().to_str()?.parse().ok()?, "State:"));
+    let mut states = threads
+        .filter_map(|thread| process::field(thread.file_name().to_str()?.parse().ok()?, "State:"));
     states.all(|state| state.starts_with(['T', 'Z']))
 }
 
@@ -122,7 +132,9 @@ impl Footprint {
         let mut footprint = Footprint::default();
         let mut roots = BTreeMap::new();
         for pid in pids(cluster, task)? {
-            footprint.add_process(pid).with_context(|| format!("failed to inspect process {pid}"))?;
+            footprint
+                .add_process(pid)
+                .with_context(|| format!("failed to inspect process {pid}"))?;
             let root = PathBuf::from(format!("/proc/{pid}/root"));
             roots.insert(fs::read_link(&root)?, root);
         }
@@ -131,9 +143,10 @@ impl Footprint {
             footprint.add_files(root)?;
         }
         for (controller, files) in CGROUP_FILES {
-            footprint
-                .facts
-                .insert(format!("{controller}: {:?}", cluster.cgroup_files(task, controller, files)?));
+            footprint.facts.insert(format!(
+                "{controller}: {:?}",
+                cluster.cgroup_files(task, controller, files)?
+            ));
         }
         Ok(footprint)
     }
@@ -145,7 +158,10 @@ impl Footprint {
 
             let lost: Vec<_> = self.facts.difference(&now.facts).take(10).collect();
             let gained: Vec<_> = now.facts.difference(&self.facts).take(10).collect();
-            ensure!(lost.is_empty() && gained.is_empty(), "it lost {lost:#?} and gained {gained:#?}");
+            ensure!(
+                lost.is_empty() && gained.is_empty(),
+                "it lost {lost:#?} and gained {gained:#?}"
+            );
             ensure!(
                 now.memory_kib <= self.memory_kib + self.slack_kib,
                 "its memory grew from {} to {} KiB",
@@ -164,9 +180,13 @@ impl Footprint {
 
         let mut lines = vec![read("limits")?, read("cgroup")?, select(&status, &STATUS_FIELDS)];
         lines.push(format!("frozen: {}", process::is_set_to_freeze(pid)));
-        // Dirty tracking can make the kernel merge adjacent mappings, so only their sum is compared.
+        // Dirty tracking can make the kernel merge adjacent mappings, so only their sum is
+        // compared.
         lines.push(select(&status, &["VmSize:"]));
-        lines.push(format!("write-protected: {}", select(&read("smaps")?, &["VmFlags:"]).contains(" uw")));
+        lines.push(format!(
+            "write-protected: {}",
+            select(&read("smaps")?, &["VmFlags:"]).contains(" uw")
+        ));
 
         for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
             let entry = entry?;
@@ -188,8 +208,14 @@ impl Footprint {
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let file = path.symlink_metadata()?;
-            let content = file.is_file().then(|| (file.len(), file.nlink(), file.mtime(), file.mtime_nsec()));
-            self.facts.insert(format!("{}: {:o} {} {content:?}", path.display(), file.mode(), file.uid()));
+            let content =
+                file.is_file().then(|| (file.len(), file.nlink(), file.mtime(), file.mtime_nsec()));
+            self.facts.insert(format!(
+                "{}: {:o} {} {content:?}",
+                path.display(),
+                file.mode(),
+                file.uid()
+            ));
             if file.is_dir() {
                 self.add_files(&path)?;
             }
@@ -200,10 +226,15 @@ impl Footprint {
 
 /// Joins the lines that start with one of `keys`.
 fn select(text: &str, keys: &[&str]) -> String {
-    let lines: Vec<_> = text.lines().filter(|line| keys.iter().any(|key| line.starts_with(key))).collect();
+    let lines: Vec<_> =
+        text.lines().filter(|line| keys.iter().any(|key| line.starts_with(key))).collect();
     lines.join(" ")
 }
 
 fn number(text: &str, key: &str) -> Result<u64> {
-    Ok(select(text, &[key]).split_whitespace().nth(1).with_context(|| format!("no field {key}"))?.parse()?)
+    Ok(select(text, &[key])
+        .split_whitespace()
+        .nth(1)
+        .with_context(|| format!("no field {key}"))?
+        .parse()?)
 }

@@ -1,37 +1,40 @@
-//! Soak test: a sequence of random migrations of mixed workloads, each with a random fault at a random point.
+//! Soak test: a sequence of random migrations of mixed workloads, each with a random fault at a
+//! random point.
 //!
 //! ```text
 //! plan from seed -> start migration -> inject fault -> heal -> wait -> verify workloads -> next
 //! ```
 //!
 //! Every workload maintains a counter, which exposes lost, duplicated or rolled-back state (see
-//! [`workloads`]). If a check fails after a migration, the cluster's logs are saved and the remaining
-//! migrations run in a new cluster.
+//! [`workloads`]). If a check fails after a migration, the cluster's logs are saved and the
+//! remaining migrations run in a new cluster.
 
 mod inject;
 mod plan;
 mod results;
 mod workloads;
 
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use inject::FaultInjection;
 pub use plan::{FaultTrigger, SoakFault, SoakStep};
 pub use results::{SoakFailure, SoakResults};
+use workloads::SoakWorkloads;
 
 use crate::cluster::disks::THICK_VOLUMES;
 use crate::cluster::{Cluster, ClusterSize, with_disks};
 use crate::view::Migration;
 use crate::wait;
-use anyhow::{Context, Result, ensure};
-use inject::FaultInjection;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-use workloads::SoakWorkloads;
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 /// Size of each node's own filesystem.
 const DISK_MIB: u64 = 1024;
 /// Number of migrations after which the cluster is torn down and the host is checked for leaks.
 const MIGRATIONS_PER_CLUSTER: u64 = 25;
-/// File name for `clusterctl debug bundle`. The bundle holds up to `BUNDLED_LOG_BYTES` of each daemon's log.
+/// File name for `clusterctl debug bundle`. The bundle holds up to `BUNDLED_LOG_BYTES` of each
+/// daemon's log.
 const BUNDLE: &str = "bundle.tar.gz";
 const BUNDLED_LOG_BYTES: u64 = 8 << 20;
 /// Timeout for a migration, including injected faults.
@@ -62,14 +65,18 @@ impl Soak {
         let end = self.first_seed + self.migrations;
         let mut seed = self.first_seed;
         while seed < end {
-            seed =
-                self.in_one_cluster(seed, end.min(seed + MIGRATIONS_PER_CLUSTER), &mut tally, on_progress)?;
+            seed = self.in_one_cluster(
+                seed,
+                end.min(seed + MIGRATIONS_PER_CLUSTER),
+                &mut tally,
+                on_progress,
+            )?;
         }
         Ok(tally)
     }
 
-    /// Runs migrations in a new cluster until one fails its checks or `end` is reached. Returns the next
-    /// seed.
+    /// Runs migrations in a new cluster until one fails its checks or `end` is reached. Returns the
+    /// next seed.
     fn in_one_cluster(
         &self,
         first: u64,
@@ -101,9 +108,10 @@ impl Soak {
         });
         match ran {
             Err(error) if started => {
-                tally
-                    .failures
-                    .push(SoakFailure { seed: seed.saturating_sub(1), message: format!("{error:#}") });
+                tally.failures.push(SoakFailure {
+                    seed: seed.saturating_sub(1),
+                    message: format!("{error:#}"),
+                });
                 on_progress(tally);
                 Ok(seed.max(first + 1))
             }
@@ -135,7 +143,9 @@ fn run_step(
     workloads.saturate_volume(cluster, &step.task, false)?;
     cluster.audit()?;
     let differs = |failure: &str| {
-        ["would change the task", "content verification failed"].iter().any(|text| failure.contains(text))
+        ["would change the task", "content verification failed"]
+            .iter()
+            .any(|text| failure.contains(text))
     };
     let changing = cluster.migrations()?.into_iter().find(|other| differs(&other.failure));
     ensure!(
@@ -158,14 +168,20 @@ fn run_step(
 fn wait_for_migrations(cluster: &Cluster, name: &str) -> Result<Migration> {
     let all_over = || {
         let all = cluster.migrations()?;
-        ensure!(all.iter().all(Migration::is_finished), "{name} or another migration is still in progress");
-        all.into_iter().find(|migration| migration.name == name).map(Some).context("migration not found")
+        ensure!(
+            all.iter().all(Migration::is_finished),
+            "{name} or another migration is still in progress"
+        );
+        all.into_iter()
+            .find(|migration| migration.name == name)
+            .map(Some)
+            .context("migration not found")
     };
     wait::until(&format!("migration {name} to finish"), MIGRATION_TIMEOUT, all_over)
 }
 
-/// Saves debugging data for a failure: the debug bundle that a user would send, plus any daemon logs it
-/// doesn't fully contain.
+/// Saves debugging data for a failure: the debug bundle that a user would send, plus any daemon
+/// logs it doesn't fully contain.
 fn save_logs(cluster: &Cluster, dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
     std::fs::write(
@@ -173,7 +189,8 @@ fn save_logs(cluster: &Cluster, dir: &Path) -> Result<()> {
         cluster.forwarding_tables().unwrap_or_else(|error| format!("{error:#}")),
     )?;
     let bundle = dir.join(BUNDLE);
-    // Remove the bundle of an earlier run with this seed, because `debug bundle` doesn't overwrite files.
+    // Remove the bundle of an earlier run with this seed, because `debug bundle` doesn't overwrite
+    // files.
     if bundle.exists() {
         std::fs::remove_file(&bundle).with_context(|| bundle.display().to_string())?;
     }

@@ -1,13 +1,15 @@
 //! Measures connection rate, single-connection throughput and DNS latency.
 
-use crate::talk::REPLY_TIMEOUT;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use nix::libc::linger;
 use nix::sys::socket::{setsockopt, sockopt};
 use serde::{Deserialize, Serialize};
-use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
-use std::time::{Duration, Instant};
+
+use crate::talk::REPLY_TIMEOUT;
 
 const BLOCK: usize = 64 << 10;
 
@@ -29,7 +31,8 @@ pub struct DnsStats {
     pub p99_us: f64,
 }
 
-/// Benchmarks an echo server, spending half of `how_long` on connection rate and half on throughput.
+/// Benchmarks an echo server, spending half of `how_long` on connection rate and half on
+/// throughput.
 pub fn speed(to: &str, how_long: Duration) -> Result<NetworkSpeed> {
     let to = to
         .to_socket_addrs()
@@ -81,8 +84,8 @@ fn throughput(to: SocketAddr, how_long: Duration) -> Result<f64> {
     Ok(rate)
 }
 
-/// Queries a DNS server for the A record of `name`, at least once and repeatedly for `how_long`. Fails if a
-/// query takes over a second or returns no address.
+/// Queries a DNS server for the A record of `name`, at least once and repeatedly for `how_long`.
+/// Fails if a query takes over a second or returns no address.
 pub fn benchmark_dns(server: SocketAddr, name: &str, how_long: Duration) -> Result<DnsStats> {
     let socket = UdpSocket::bind(("0.0.0.0", 0))?;
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;

@@ -1,14 +1,15 @@
-//! An echo server and client that exchange numbers over many connections at once. Both ends are trivial, so
-//! any error points to the network.
+//! An echo server and client that exchange numbers over many connections at once. Both ends are
+//! trivial, so any error points to the network.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::{Deserialize, Serialize};
-use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
-use std::os::fd::AsFd;
-use std::time::{Duration, Instant};
 
 /// Name of the `dray-talk` image.
 pub const IMAGE: &str = "talk:1";
@@ -44,13 +45,16 @@ pub fn serve(port: u16) -> Result<()> {
     let listener = TcpListener::bind(("0.0.0.0", port))
         .with_context(|| format!("failed to listen on TCP port {port}"))?;
     listener.set_nonblocking(true)?;
-    let datagrams =
-        UdpSocket::bind(("0.0.0.0", port)).with_context(|| format!("failed to bind UDP port {port}"))?;
+    let datagrams = UdpSocket::bind(("0.0.0.0", port))
+        .with_context(|| format!("failed to bind UDP port {port}"))?;
     let mut streams: Vec<TcpStream> = Vec::new();
     let mut buffer = vec![0; 64 << 10];
     loop {
-        let wanted = [listener.as_fd(), datagrams.as_fd()].into_iter().chain(streams.iter().map(AsFd::as_fd));
-        let mut wanted: Vec<PollFd<'_>> = wanted.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+        let wanted = [listener.as_fd(), datagrams.as_fd()]
+            .into_iter()
+            .chain(streams.iter().map(AsFd::as_fd));
+        let mut wanted: Vec<PollFd<'_>> =
+            wanted.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         match poll(&mut wanted, PollTimeout::NONE) {
             // EINTR follows a migration, or anything else that paused the process.
             Err(Errno::EINTR) => continue,
@@ -62,7 +66,9 @@ pub fn serve(port: u16) -> Result<()> {
             datagrams.send_to(&buffer[..length], from)?;
         }
         let mut ready_streams = ready[2..].iter();
-        streams.retain_mut(|stream| ready_streams.next() != Some(&true) || echo(stream, &mut buffer).is_ok());
+        streams.retain_mut(|stream| {
+            ready_streams.next() != Some(&true) || echo(stream, &mut buffer).is_ok()
+        });
         if ready[0] {
             // Drain the accept queue, since many connections arrive at once.
             streams.extend(std::iter::from_fn(|| Some(listener.accept().ok()?.0)));
@@ -88,8 +94,8 @@ pub enum ConnectionMode {
     Datagrams,
 }
 
-/// Sends numbers to an echo server until `how_long` has passed or errors occur. Fails if a persistent
-/// connection can't be opened.
+/// Sends numbers to an echo server until `how_long` has passed or errors occur. Fails if a
+/// persistent connection can't be opened.
 pub fn run_client(to: &str, mode: ConnectionMode, how_long: Duration) -> Result<EchoStats> {
     let address = to
         .to_socket_addrs()
@@ -152,9 +158,9 @@ fn run_persistent(to: SocketAddr, connections: usize, how_long: Duration) -> Res
         }
         for (at, stream) in streams.iter_mut().enumerate() {
             let mut answer = [0; 8];
-            let right = stream
-                .read_exact(&mut answer)
-                .and_then(|()| if answer == number { Ok(()) } else { Err(ErrorKind::InvalidData.into()) });
+            let right = stream.read_exact(&mut answer).and_then(|()| {
+                if answer == number { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
+            });
             record_error(&mut stats, at, right);
         }
         stats.rounds += 1;

@@ -1,4 +1,5 @@
-//! Leaves three machines alone under faults, and compares what clients see with what the status says.
+//! Leaves three machines alone under faults, and compares what clients see with what the status
+//! says.
 
 use std::fmt;
 use std::thread::sleep;
@@ -58,7 +59,11 @@ pub fn deploy(cluster: &Cluster) -> Result<()> {
     cluster.enable_ingress(&[])?;
     cluster.import("redis")?;
     cluster.ctl(&["balancer", "--mode", "auto"])?;
-    cluster.apply(&shop::manifest("shop", 3, &json!([{ "host": "shop.localhost", "port": 8000 }])))?;
+    cluster.apply(&shop::manifest(
+        "shop",
+        3,
+        &json!([{ "host": "shop.localhost", "port": 8000 }]),
+    ))?;
 
     let volume = json!({ "name": "data", "mountPath": "/data", "size": "64Mi", "replicas": 2, "replicationInterval": "5s" });
     let container = json!({
@@ -87,8 +92,8 @@ pub fn deploy(cluster: &Cluster) -> Result<()> {
 /// # Errors
 /// Fails if the cluster doesn't recover, hides an outage, or loses writes without a failover.
 pub fn endure(cluster: &Cluster, fault: MachineFault, node: &str) -> Result<Damage> {
-    let clients =
-        cluster.start_script(include_str!("unattended/clients.py"), &[DATABASE_ADDRESS, shop::ADDRESS])?;
+    let clients = cluster
+        .start_script(include_str!("unattended/clients.py"), &[DATABASE_ADDRESS, shop::ADDRESS])?;
     let volumes_before = cluster.volumes()?.len();
     let mut healthy_at = sample_status(cluster, Duration::from_secs(12));
 
@@ -102,7 +107,8 @@ pub fn endure(cluster: &Cluster, fault: MachineFault, node: &str) -> Result<Dama
     damage.injected_at = injected_at;
     for &[start, end] in damage.database.iter().chain(&damage.https) {
         let during = healthy_at.iter().filter(|at| (start..end).contains(at));
-        damage.unnoticed = damage.unnoticed.max(during.count() as f64 * SAMPLE_INTERVAL.as_secs_f64());
+        damage.unnoticed =
+            damage.unnoticed.max(during.count() as f64 * SAMPLE_INTERVAL.as_secs_f64());
     }
 
     // A failover keeps the old volume.
@@ -140,7 +146,8 @@ fn check_status(cluster: &Cluster) -> Result<()> {
 #[must_use]
 pub fn drop_packets(hook: &str, matching: &str) -> String {
     format!(
-        "nft 'table inet other {{ chain {hook} {{ type filter hook {hook} priority 0; {matching} drop; }}; }}'"
+        "nft 'table inet other {{ chain {hook} {{ type filter hook {hook} priority 0; {matching} \
+         drop; }}; }}'"
     )
 }
 
@@ -152,7 +159,10 @@ impl MachineFault {
         Duration::from_secs(match self {
             MachineFault::Agent | MachineFault::Flush => 20,
             MachineFault::Overlay | MachineFault::Forwarding => 50,
-            MachineFault::Power | MachineFault::Disk | MachineFault::Link | MachineFault::Partition => 80,
+            MachineFault::Power
+            | MachineFault::Disk
+            | MachineFault::Link
+            | MachineFault::Partition => 80,
         })
     }
 
@@ -163,7 +173,9 @@ impl MachineFault {
             MachineFault::Link => cluster.ctl(&["local", "cut", node]).map(drop),
             MachineFault::Partition => cluster.set_partitioned(node, true),
             MachineFault::Agent => cluster.kill(node),
-            MachineFault::Overlay => cluster.sh(node, &drop_packets("input", "udp dport 4789")).map(drop),
+            MachineFault::Overlay => {
+                cluster.sh(node, &drop_packets("input", "udp dport 4789")).map(drop)
+            }
             MachineFault::Forwarding => cluster.sh(node, &drop_packets("forward", "")).map(drop),
             MachineFault::Flush => cluster.sh(node, "nft flush ruleset").map(drop),
         }
@@ -179,7 +191,9 @@ impl MachineFault {
             MachineFault::Link => cluster.ctl(&["local", "join", node]).map(drop),
             MachineFault::Partition => cluster.set_partitioned(node, false),
             MachineFault::Agent => cluster.ctl(&["local", "start", node]).map(drop),
-            MachineFault::Overlay | MachineFault::Forwarding => cluster.sh(node, ACCEPT_PACKETS).map(drop),
+            MachineFault::Overlay | MachineFault::Forwarding => {
+                cluster.sh(node, ACCEPT_PACKETS).map(drop)
+            }
             MachineFault::Flush => Ok(()),
         }
     }
@@ -192,7 +206,8 @@ impl fmt::Display for Damage {
         let Damage { lost, writes, unnoticed, .. } = self;
         write!(
             f,
-            "database down {database:.0} s, HTTPS {https:.0} s, unnoticed {unnoticed:.0} s, {lost} of {writes} writes lost"
+            "database down {database:.0} s, HTTPS {https:.0} s, unnoticed {unnoticed:.0} s, \
+             {lost} of {writes} writes lost"
         )?;
 
         for [start, end] in &self.https {

@@ -1,8 +1,9 @@
 //! Types for the parts of `clusterctl -o json` output that the tests read.
 
+use std::time::{Duration, SystemTime};
+
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-use std::time::{Duration, SystemTime};
 
 /// A list of objects of one kind.
 #[derive(Debug, Clone, Deserialize)]

@@ -1,9 +1,11 @@
 //! Polling for a condition with a timeout.
 
-use anyhow::{Result, bail};
 use std::time::{Duration, Instant};
 
-/// Minimum delay between polls. Slow probes get a longer delay, to leave CPU time for the system under test.
+use anyhow::{Result, bail};
+
+/// Minimum delay between polls. Slow probes get a longer delay, to leave CPU time for the system
+/// under test.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(60);
 /// The delay between polls grows with the time already waited, up to this.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -12,7 +14,11 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// Times out after `timeout`, with `what` and the last probe error in the message.
-pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+pub fn until<T>(
+    what: &str,
+    timeout: Duration,
+    mut probe: impl FnMut() -> Result<Option<T>>,
+) -> Result<T> {
     let waiting = Instant::now();
     loop {
         let started = Instant::now();
@@ -30,6 +36,10 @@ pub fn until<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Result
 }
 
 /// Polls until `check` succeeds. After `timeout`, fails with the last error.
-pub fn until_ok(what: &str, timeout: Duration, mut check: impl FnMut() -> Result<()>) -> Result<()> {
+pub fn until_ok(
+    what: &str,
+    timeout: Duration,
+    mut check: impl FnMut() -> Result<()>,
+) -> Result<()> {
     until(what, timeout, || check().map(Some))
 }

@@ -1,7 +1,9 @@
-//! Compose projects, converted to manifests and validated. The input's parts are the project's [`FILES`].
+//! Compose projects, converted to manifests and validated. The input's parts are the project's
+//! [`FILES`].
+
+use anyhow::Result;
 
 use crate::{parts, scratch};
-use anyhow::Result;
 
 const FILES: [&str; 4] = ["compose.yaml", "compose.override.yaml", ".env", "base.yaml"];
 
@@ -52,5 +54,8 @@ pub fn run(input: &[u8]) -> Result<()> {
 
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
-    vec![parts::join(PROJECT.map(Vec::from)), b"services:\n  a:\n    image: a\n    build: .\n".to_vec()]
+    vec![
+        parts::join(PROJECT.map(Vec::from)),
+        b"services:\n  a:\n    image: a\n    build: .\n".to_vec(),
+    ]
 }

@@ -1,15 +1,17 @@
-//! CRIU images, as a node patches and validates them before a restore. Each part of the input is a file: its name, a
-//! space, and its content.
+//! CRIU images, as a node patches and validates them before a restore. Each part of the input is a
+//! file: its name, a space, and its content.
 
-use crate::{parts, scratch};
+use std::fs;
+use std::path::Path;
+
 use anyhow::{Context as _, Result};
 use dray_migration::criu::image::{clear_parent_death_signals, has_link_remaps, remap_host_ids};
 use dray_migration::manifest::{DumpManifest, mount_key};
 use dray_migration::validation::{KernelMount, RestoreSecurityContext, validate_images};
 use dray_migration::{MountSource, RestoreSpec};
 use prost::encoding;
-use std::fs;
-use std::path::Path;
+
+use crate::{parts, scratch};
 
 const FIRST_ID: u32 = 100_000;
 const FILTER: &[u8] = b"\x06\0\0\0\0\0\xff\x7f";
@@ -19,7 +21,8 @@ pub fn run(input: &[u8]) -> Result<()> {
         let spec = restore_spec(dir)?;
         for part in parts::split(input) {
             let at = part.iter().position(|byte| *byte == b' ').context("no file name")?;
-            let name = Path::new(str::from_utf8(&part[..at])?).file_name().context("no file name")?;
+            let name =
+                Path::new(str::from_utf8(&part[..at])?).file_name().context("no file name")?;
             fs::write(spec.images.join(name), &part[at + 1..])?;
         }
         let _ = has_link_remaps(&spec.images);
@@ -28,8 +31,8 @@ pub fn run(input: &[u8]) -> Result<()> {
         validate_images(&spec, &security_context(), &manifest)?;
         clear_parent_death_signals(&spec.images)?;
         // CRIU reads the images as they are now, so they must be valid without further changes.
-        let added =
-            validate_images(&spec, &security_context(), &manifest).expect("the patched images are valid");
+        let added = validate_images(&spec, &security_context(), &manifest)
+            .expect("the patched images are valid");
         assert!(added.is_empty(), "the patched images still lack {added:?}");
         Ok(())
     })
@@ -67,13 +70,15 @@ fn security_context() -> RestoreSecurityContext {
         filters: vec![FILTER.into()],
         open_files: 1024,
         read_only_root: false,
-        kernel_mounts: [("/proc".into(), KernelMount { kind: "proc".into(), attributes: 0xe })].into(),
+        kernel_mounts: [("/proc".into(), KernelMount { kind: "proc".into(), attributes: 0xe })]
+            .into(),
         read_only_paths: ["/proc/sys".into()].into(),
         masked_paths: ["/proc/keys".into()].into(),
     }
 }
 
-/// Returns the images of a process with two threads. The field numbers are those of CRIU's `images/*.proto`.
+/// Returns the images of a process with two threads. The field numbers are those of CRIU's
+/// `images/*.proto`.
 #[must_use]
 pub fn seeds() -> Vec<Vec<u8>> {
     let namespaces = |id| numbers(&[5, 6, 7, 8, 9, 10, 12].map(|field| (field, id)));
@@ -83,7 +88,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let vdso_mapping = nested(14, &[numbers(&[(1, 4096), (2, 4096 + 288), (7, 8)])]);
     let code_mapping = nested(14, &[numbers(&[(1, 8192), (2, 12288)])]);
     let files = [
-        image("inventory", &[[numbers(&[(1, 2), (4, 1), (11, 2)]), nested(3, &[namespaces(1)])].concat()]),
+        image(
+            "inventory",
+            &[[numbers(&[(1, 2), (4, 1), (11, 2)]), nested(3, &[namespaces(1)])].concat()],
+        ),
         image("pstree", &[numbers(&[(1, 1), (2, 0), (5, 1), (5, 2)])]),
         image("ids-1", &[namespaces(2)]),
         image("userns-2", &[[id_map(1), id_map(2)].concat()]),
@@ -98,7 +106,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         image("remap-fpath", &[numbers(&[(1, 2), (2, 9), (3, 1)])]),
         image("ghost-file-9", &[numbers(&[(3, 0o100_644)])]),
         image("cgroup", &[nested(1, &[numbers(&[(1, 1), (2, 2)])])]),
-        [b"dray.json ".to_vec(), serde_json::to_vec(&manifest).expect("serialize a manifest")].concat(),
+        [b"dray.json ".to_vec(), serde_json::to_vec(&manifest).expect("serialize a manifest")]
+            .concat(),
     ];
     vec![parts::join(files)]
 }
@@ -113,7 +122,8 @@ fn core(filter: u64) -> Vec<u8> {
 
 fn mounts() -> Vec<Vec<u8>> {
     let mount = |kind, id, point| {
-        let numbers = numbers(&[(1, kind), (2, id), (3, id), (4, id.min(2) - 1), (5, 0xe), (17, 0)]);
+        let numbers =
+            numbers(&[(1, kind), (2, id), (3, id), (4, id.min(2) - 1), (5, 0xe), (17, 0)]);
         [numbers, text(6, "/"), text(7, point)].concat()
     };
     let key = text(18, &mount_key(Path::new("/data")));
@@ -121,7 +131,8 @@ fn mounts() -> Vec<Vec<u8>> {
 }
 
 fn open_files() -> Vec<Vec<u8>> {
-    let file = |kind, field, fields: &[Vec<u8>]| [numbers(&[(1, kind)]), nested(field, fields)].concat();
+    let file =
+        |kind, field, fields: &[Vec<u8>]| [numbers(&[(1, kind)]), nested(field, fields)].concat();
     vec![
         file(1, 3, &[numbers(&[(1, 1), (7, 4)]), text(6, "/proc/1/status")]),
         file(1, 3, &[numbers(&[(1, 2), (7, 2)]), text(6, "/run/deleted")]),
@@ -134,8 +145,14 @@ fn open_files() -> Vec<Vec<u8>> {
 /// Returns an ELF file with a loaded segment, a dynamic segment and one function (elf(5)).
 fn vdso() -> Vec<u8> {
     let mut words = [0_u64; 36];
-    let header =
-        [(0, u64::from_le_bytes(*b"\x7fELF\x02\0\0\0")), (4, 64), (7, 2), (8, 1), (15, 2), (16, 176)];
+    let header = [
+        (0, u64::from_le_bytes(*b"\x7fELF\x02\0\0\0")),
+        (4, 64),
+        (7, 2),
+        (8, 1),
+        (15, 2),
+        (16, 176),
+    ];
     let tables = [(22, 5), (23, 224), (24, 6), (25, 240), (28, u64::from_le_bytes(*b"__vdso_a"))];
     for (at, word) in [&header[..], &tables, &[(30, 0x12 << 32), (31, 100)]].concat() {
         words[at] = word;
@@ -144,8 +161,8 @@ fn vdso() -> Vec<u8> {
 }
 
 fn image(name: &str, entries: &[Vec<u8>]) -> Vec<u8> {
-    let mut part =
-        format!("{name}.img {}", if name == "inventory" { "MAGI" } else { "MAGIC..." }).into_bytes();
+    let mut part = format!("{name}.img {}", if name == "inventory" { "MAGI" } else { "MAGIC..." })
+        .into_bytes();
     for entry in entries {
         part.extend(u32::try_from(entry.len()).expect("a short entry").to_le_bytes());
         part.extend(entry);

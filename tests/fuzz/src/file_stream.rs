@@ -1,18 +1,23 @@
-//! A container's writable layer, as a migration or a checkpoint delivers it. Each part of the input is the payload of
-//! a frame, and an empty part ends a round.
+//! A container's writable layer, as a migration or a checkpoint delivers it. Each part of the input
+//! is the payload of a frame, and an empty part ends a round.
 
-use crate::{parts, scratch};
-use anyhow::Result;
-use dray_migration::files::{TreePolicy, TreePurpose, TreeReceiver, TreeSender, TreeState};
 use std::fs;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 
+use anyhow::Result;
+use dray_migration::files::{TreePolicy, TreePurpose, TreeReceiver, TreeSender, TreeState};
+
+use crate::{parts, scratch};
+
 pub fn run(input: &[u8]) -> Result<()> {
     scratch::confined(|dir| {
-        let policy = TreePolicy { purpose: TreePurpose::Layer, owners: Vec::from_iter(Some(0..65536)) };
+        let policy =
+            TreePolicy { purpose: TreePurpose::Layer, owners: Vec::from_iter(Some(0..65536)) };
         let mut receiver = TreeReceiver::open(dir)?.with_max_bytes(1 << 20).with_policy(policy);
-        for round in parts::split(input).split(|part| part.is_empty()).filter(|round| !round.is_empty()) {
+        for round in
+            parts::split(input).split(|part| part.is_empty()).filter(|round| !round.is_empty())
+        {
             receiver.apply(&*encode(round))?;
         }
         Ok(())

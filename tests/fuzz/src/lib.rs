@@ -1,9 +1,11 @@
 //! Fuzz targets for what root parses from untrusted sources, and for manifests and Compose files.
 //!
-//! Each target's module has `seeds`, which returns valid inputs, and `run`. `run` returns an error if the input is
-//! rejected, and panics if it finds a bug. A fuzzer can't guess checksums, so `run` adds the correct ones.
+//! Each target's module has `seeds`, which returns valid inputs, and `run`. `run` returns an error
+//! if the input is rejected, and panics if it finds a bug. A fuzzer can't guess checksums, so `run`
+//! adds the correct ones.
 //!
-//! `make fuzz` runs the targets. To keep a crash as a test, copy its input to `regressions/TARGET/`.
+//! `make fuzz` runs the targets. To keep a crash as a test, copy its input to
+//! `regressions/TARGET/`.
 
 pub mod checkpoint_file;
 pub mod compose;
@@ -21,7 +23,9 @@ pub mod volume_stream;
 /// # Panics
 /// If a seed can't be written.
 pub fn write_seeds(seeds: Vec<Vec<u8>>) {
-    let Some(dir) = std::env::var_os("DRAY_FUZZ_SEEDS").map(std::path::PathBuf::from) else { return };
+    let Some(dir) = std::env::var_os("DRAY_FUZZ_SEEDS").map(std::path::PathBuf::from) else {
+        return;
+    };
     for (number, seed) in seeds.iter().enumerate() {
         std::fs::write(dir.join(format!("seed-{number}")), seed).expect("write a seed");
     }

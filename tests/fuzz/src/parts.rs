@@ -1,4 +1,5 @@
-//! Splits one fuzz input into files or records. A separator survives insertions and deletions, unlike a length prefix.
+//! Splits one fuzz input into files or records. A separator survives insertions and deletions,
+//! unlike a length prefix.
 
 const SEPARATOR: &[u8] = b"\n#8<\n";
 

@@ -1,4 +1,5 @@
-//! The updates of a pre-restore, as its target decodes, checks and plans them. Each part of the input is one.
+//! The updates of a pre-restore, as its target decodes, checks and plans them. Each part of the
+//! input is one.
 
 use anyhow::Result;
 use dray_prerestore::{Update, dry_run};
@@ -7,7 +8,8 @@ use serde_json::{Value, json};
 use crate::parts;
 
 pub fn run(input: &[u8]) -> Result<()> {
-    let updates = parts::split(input).into_iter().map(Update::decode).collect::<Result<Vec<_>, _>>()?;
+    let updates =
+        parts::split(input).into_iter().map(Update::decode).collect::<Result<Vec<_>, _>>()?;
     Ok(dry_run(&updates)?)
 }
 
@@ -65,8 +67,7 @@ fn process(id: u32) -> Value {
         "executable": path(), "landmarks": vec![1; 11], "auxiliary_vector": [[1, 1]], "barriers": 1,
         "coredump_filter": 1, "disables_huge_pages": false, "is_dumpable": true,
     });
-    let timer =
-        json!({ "clock": 1, "signal": 10, "value": 0, "interval": [1, 0], "expiry": { "At": [1, 0] } });
+    let timer = json!({ "clock": 1, "signal": 10, "value": 0, "interval": [1, 0], "expiry": { "At": [1, 0] } });
     let settings = json!({
         "program": program, "root": path(), "working_dir": path(), "umask": 0, "limits": vec![[1, 1]; 16],
         "oom_score_adjustment": 0, "is_subreaper": true, "handlers": [[1, [1, 0, 0, 0]]], "pending": [[10, "i"]],
@@ -102,7 +103,8 @@ fn files() -> Value {
         json!({ "Epoll": [{ "fd": 1, "events": 1, "data": 0 }] }),
     ];
     let objects = sockets().into_iter().chain(others);
-    let open: Vec<_> = objects.map(|object| json!({ "flags": 0, "position": 1, "object": object })).collect();
+    let open: Vec<_> =
+        objects.map(|object| json!({ "flags": 0, "position": 1, "object": object })).collect();
     let table = |files: usize| -> Value {
         (0..files)
             .map(|file| ((10 + file).to_string(), json!({ "file": file, "closes_on_exec": true })))
@@ -121,8 +123,10 @@ fn files() -> Value {
 }
 
 fn sockets() -> [Value; 7] {
-    let settings = json!({ "owner": owner(), "options": [{ "level": 1, "number": 2, "value": [1] }] });
-    let actor = json!({ "process": 1, "identity": { "user": 1, "group": 1, "supplementary_groups": [] } });
+    let settings =
+        json!({ "owner": owner(), "options": [{ "level": 1, "number": 2, "value": [1] }] });
+    let actor =
+        json!({ "process": 1, "identity": { "user": 1, "group": 1, "supplementary_groups": [] } });
     let unix = |address: Option<&str>, role| json!({ "Unix": { "kind": 1, "address": address, "role": role, "queue": ["u"], "settings": settings, "shutdown": 0 } });
     let link = |peer: u32| json!({ "Connected": { "peer": peer, "maker": actor } });
     let inet = |role| json!({ "Inet": { "local": "127.0.0.1:1", "role": role, "shares_port": true, "settings": settings, "buffers": [1, 1] } });

@@ -1,21 +1,27 @@
-//! Tar archives: as two stacked image layers, as an image archive, and as `clusterctl cp` unpacks them. Each part of the
-//! input is one archive.
+//! Tar archives: as two stacked image layers, as an image archive, and as `clusterctl cp` unpacks
+//! them. Each part of the input is one archive.
 
-use crate::{parts, scratch};
+use std::path::Path;
+
 use anyhow::Result;
 use dray_archive::Destination;
 use dray_image::{
-    CommitOptions, ImageConfig, ImageFiles, ImageStore, ImportOptions, UnpackLimits, stack_in_directories,
+    CommitOptions, ImageConfig, ImageFiles, ImageStore, ImportOptions, UnpackLimits,
+    stack_in_directories,
 };
-use std::path::Path;
 use tar::{Builder, EntryType, Header};
+
+use crate::{parts, scratch};
 
 const LIMITS: UnpackLimits = UnpackLimits { max_bytes: 1 << 20, max_entries: 100 };
 
 pub fn run(input: &[u8]) -> Result<()> {
     let archives: Vec<_> = parts::split(input).into_iter().take(2).map(with_checksums).collect();
     let _ = scratch::confined(|path| {
-        dray_archive::unpack(&*archives[0], Destination { path, name: "top", owners: true, set_id: true })
+        dray_archive::unpack(
+            &*archives[0],
+            Destination { path, name: "top", owners: true, set_id: true },
+        )
     });
     scratch::confined(|dir| stack(&ImageStore::open(dir)?, &archives))
 }
@@ -47,7 +53,11 @@ fn stack(store: &ImageStore, archives: &[Vec<u8>]) -> Result<()> {
 pub fn seeds() -> Vec<Vec<u8>> {
     let base = archive(&[
         (EntryType::Directory, "top/", ""),
-        (EntryType::XHeader, "pax", "29 SCHILY.xattr.user.a=value\n17 path=top/file\n13 mtime=1.5\n"),
+        (
+            EntryType::XHeader,
+            "pax",
+            "29 SCHILY.xattr.user.a=value\n17 path=top/file\n13 mtime=1.5\n",
+        ),
         (EntryType::Regular, "top/file", "content"),
         (EntryType::Link, "top/link", "top/file"),
         (EntryType::Symlink, "top/escape", "../../canary"),
@@ -66,7 +76,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ),
         (EntryType::Regular, "top/sparse", &format!("{:\0<512}data", "1\n4096\n4\n")),
     ]);
-    let saved = scratch::confined(|dir| save(dir, &archive(&[(EntryType::Regular, "file", "content")])));
+    let saved =
+        scratch::confined(|dir| save(dir, &archive(&[(EntryType::Regular, "file", "content")])));
     vec![base.clone(), parts::join([base, upper]), saved.expect("save an image")]
 }
 
@@ -74,8 +85,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
 fn save(dir: &Path, layer: &[u8]) -> Result<Vec<u8>> {
     let store = ImageStore::open(dir)?;
     let mut saved = Vec::new();
-    let one =
-        store.import_rootfs(layer, "saved:1".parse()?, &ImageConfig::default(), &ImportOptions::default())?;
+    let one = store.import_rootfs(
+        layer,
+        "saved:1".parse()?,
+        &ImageConfig::default(),
+        &ImportOptions::default(),
+    )?;
     store.save(&one.image, &one.reference, &mut saved)?;
     Ok(saved)
 }

@@ -1,11 +1,13 @@
-//! The blocks of a volume, as a migration's target and a replica receive them. Each part of the input is a record
-//! without its checksum. Both copies must equal a model in memory.
+//! The blocks of a volume, as a migration's target and a replica receive them. Each part of the
+//! input is a record without its checksum. Both copies must equal a model in memory.
 
-use crate::{parts, scratch};
+use std::fs;
+
 use anyhow::{Context as _, Result};
 use dray_volume::{BlockReceiver, LocalReplica, ReplicaLink};
-use std::fs;
 use twox_hash::XxHash3_64;
+
+use crate::{parts, scratch};
 
 const START: u64 = u64::from_le_bytes(*b"volume 1");
 const DATA: u64 = 1;
@@ -23,14 +25,18 @@ pub fn run(input: &[u8]) -> Result<()> {
         let replica_dir = dir.join("replica");
         fs::create_dir(&replica_dir)?;
         let mut receiver = BlockReceiver::open(&image, VOLUME_BYTES_MAX)?;
-        let mut replica = [LocalReplica::open(&replica_dir, VOLUME_BYTES_MAX, ReplicaLink::default())?];
+        let mut replica =
+            [LocalReplica::open(&replica_dir, VOLUME_BYTES_MAX, ReplicaLink::default())?];
         replica[0].start_resync(None, &mut std::io::sink())?;
         let mut model = Vec::new();
         for round in records.split_inclusive(|record| record.0[0] == END) {
             let stream = encode(round);
             let applied = receiver.apply(&*stream);
             let received = replica[0].receive(&*stream);
-            assert!(fs::metadata(&image)?.len() <= VOLUME_BYTES_MAX, "the volume exceeds its limit");
+            assert!(
+                fs::metadata(&image)?.len() <= VOLUME_BYTES_MAX,
+                "the volume exceeds its limit"
+            );
             assert_eq!(applied.is_ok(), received.is_ok(), "{applied:?}, but {received:?}");
             let completes_snapshot = received?.completes_snapshot;
             for record in round.iter() {
@@ -63,11 +69,15 @@ pub fn seeds() -> Vec<Vec<u8>> {
 impl<'a> Record<'a> {
     fn parse(part: &'a [u8]) -> Option<Self> {
         let (numbers, pattern) = part.split_at_checked(24)?;
-        Some(Self(std::array::from_fn(|nth| u64::from_le_bytes(numbers.as_chunks().0[nth])), pattern))
+        Some(Self(
+            std::array::from_fn(|nth| u64::from_le_bytes(numbers.as_chunks().0[nth])),
+            pattern,
+        ))
     }
 
     fn data(&self) -> Vec<u8> {
-        let bytes = if self.0[0] == DATA { to_usize(self.0[2].min(2 * VOLUME_BYTES_MAX)) } else { 0 };
+        let bytes =
+            if self.0[0] == DATA { to_usize(self.0[2].min(2 * VOLUME_BYTES_MAX)) } else { 0 };
         let pattern = [self.1, &[0xff]].concat();
         let mut data = pattern.repeat(bytes.div_ceil(pattern.len()));
         data.truncate(bytes);

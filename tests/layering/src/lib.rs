@@ -1,16 +1,18 @@
-//! Checks the layering of the workspace: dependencies between top-level folders point downwards, sibling modules
-//! import each other in no cycle, and each module has a doc comment.
+//! Checks the layering of the workspace: dependencies between top-level folders point downwards,
+//! sibling modules import each other in no cycle, and each module has a doc comment.
 //!
 //! An import is any path that starts with `crate::` or `super::`. Test modules may import anything.
 
-use proc_macro2::{TokenStream, TokenTree};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+use proc_macro2::{TokenStream, TokenTree};
 
 /// Modules that are compiled only for tests, and have files of their own.
 const TEST_MODULES: [&str; 4] = ["tests", "testing", "hostile", "reference"];
 
-/// For each module, the siblings that it or its descendants import. Both are named by their whole paths.
+/// For each module, the siblings that it or its descendants import. Both are named by their whole
+/// paths.
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 /// Lists the violations in a crate's `src` directory.
@@ -29,8 +31,8 @@ pub fn violations(src: &Path) -> Vec<String> {
         {
             continue;
         }
-        let code =
-            std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        let code = std::fs::read_to_string(&path)
+            .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         if !code.starts_with("//!") {
             violations.push(format!("{} has no module comment", module.join("::")));
         }
@@ -83,7 +85,8 @@ fn reexports(lib: &str) -> BTreeMap<String, String> {
 }
 
 fn sources(dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
+    let entries =
+        std::fs::read_dir(dir).unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     let paths = entries.map(|entry| entry.unwrap_or_else(|error| panic!("{error}")).path());
     let below = paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
     below.filter(|path| path.extension().is_some_and(|extension| extension == "rs")).collect()
@@ -98,7 +101,8 @@ fn module_of(file: &Path) -> Vec<String> {
 
 /// Every path into the crate that a module's code has, counted from the crate root.
 fn imported(code: &str, module: &[String]) -> BTreeSet<Vec<String>> {
-    let code: TokenStream = code.parse().unwrap_or_else(|error| panic!("{}: {error}", module.join("::")));
+    let code: TokenStream =
+        code.parse().unwrap_or_else(|error| panic!("{}: {error}", module.join("::")));
     let mut used = BTreeSet::new();
     collect(code, module, &mut used);
     used
@@ -150,7 +154,9 @@ fn follow(rest: &[TokenTree], path: &[String], used: &mut BTreeSet<Vec<String>>)
 fn follow_segment(tokens: &[TokenTree], path: &[String], used: &mut BTreeSet<Vec<String>>) {
     match tokens {
         [TokenTree::Ident(word), rest @ ..] if word == "super" => follow(rest, parent(path), used),
-        [TokenTree::Ident(name), rest @ ..] => follow(rest, &[path, &[name.to_string()]].concat(), used),
+        [TokenTree::Ident(name), rest @ ..] => {
+            follow(rest, &[path, &[name.to_string()]].concat(), used)
+        }
         // `use crate::{clock, send::Source}`
         [TokenTree::Group(list), ..] => {
             let items: Vec<TokenTree> = list.stream().into_iter().collect();
@@ -203,14 +209,18 @@ mod tests {
         let dirs: BTreeMap<_, _> = crates().into_iter().map(|dir| (name(dir), dir)).collect();
 
         for (name, dir) in &dirs {
-            let is_named_well = name.starts_with("dray-") && name.ends_with(dir.rsplit('/').next().unwrap());
+            let is_named_well =
+                name.starts_with("dray-") && name.ends_with(dir.rsplit('/').next().unwrap());
             assert!(is_named_well || name == "clusterctl", "{dir} is named {name}");
 
             let manifest = manifest(dir);
             let tables = manifest.iter().filter(|(key, _)| key.ends_with("dependencies"));
             let dependencies = tables.flat_map(|(_, table)| table.as_table().unwrap().keys());
             for used in dependencies.filter_map(|name| dirs.get(name)) {
-                assert!(layer(used) == layer(dir) || layer(used).1 < layer(dir).1, "{dir} depends on {used}");
+                assert!(
+                    layer(used) == layer(dir) || layer(used).1 < layer(dir).1,
+                    "{dir} depends on {used}"
+                );
             }
         }
     }
@@ -218,9 +228,12 @@ mod tests {
     #[test]
     fn every_crate_is_layered() {
         let of_crate = |dir| {
-            violations(&root().join(dir).join("src")).into_iter().map(move |one| format!("{dir}: {one}"))
+            violations(&root().join(dir).join("src"))
+                .into_iter()
+                .map(move |one| format!("{dir}: {one}"))
         };
-        // The simulation's one event queue names the messages of every participant, and every participant uses the queue.
+        // The simulation's one event queue names the messages of every participant, and every
+        // participant uses the queue.
         let found: Vec<_> =
             crates().into_iter().filter(|dir| *dir != "tests/sim").flat_map(of_crate).collect();
         assert!(found.is_empty(), "{}", found.join("\n"));
@@ -250,8 +263,16 @@ mod tests {
 
     #[test]
     fn ignores_comments_strings_and_tests() {
-        check("//! See [`crate::leader`].\npub(crate) fn f(a: &str) { f(\"crate::leader\") }", "node", &[]);
-        check("pub(super) struct A; use std::fmt; mod tests { use crate::leader; }", "node::adopt", &[]);
+        check(
+            "//! See [`crate::leader`].\npub(crate) fn f(a: &str) { f(\"crate::leader\") }",
+            "node",
+            &[],
+        );
+        check(
+            "pub(super) struct A; use std::fmt; mod tests { use crate::leader; }",
+            "node::adopt",
+            &[],
+        );
     }
 
     #[test]
@@ -272,6 +293,9 @@ mod tests {
         std::fs::write(src.join("low/inner.rs"), "use crate::C;").unwrap();
         let found = violations(&src);
         std::fs::remove_dir_all(&src).unwrap();
-        assert_eq!(found, ["low::inner has no module comment", "high -> low -> high", "low -> high -> low"]);
+        assert_eq!(
+            found,
+            ["low::inner has no module comment", "high -> low -> high", "low -> high -> low"]
+        );
     }
 }

@@ -1,9 +1,6 @@
-//! File state under test: memory-mapped files, an unlinked open file, and files that are continuously
-//! rewritten.
+//! File state under test: memory-mapped files, an unlinked open file, and files that are
+//! continuously rewritten.
 
-use crate::{SelfCheck, locked, sys};
-use anyhow::{Context, Result, ensure};
-use nix::fcntl::{FcntlArg, fcntl};
 use std::fs::{self, File, OpenOptions};
 use std::io::ErrorKind;
 use std::os::fd::AsRawFd;
@@ -12,6 +9,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use nix::fcntl::{FcntlArg, fcntl};
+
+use crate::{SelfCheck, locked, sys};
 
 const MAPPED_WORDS: usize = 256 * 1024;
 /// The byte-range lock held on each mapped file.
@@ -89,7 +91,8 @@ pub(crate) struct DeletedFile {
 impl DeletedFile {
     pub(crate) fn create() -> Result<DeletedFile> {
         let path = "/tmp/deleted";
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(path).context(path)?;
+        let file =
+            OpenOptions::new().read(true).write(true).create_new(true).open(path).context(path)?;
         fs::remove_file(path)?;
         file.write_all_at(&vec![0; DELETED_BYTES], 0)?;
         Ok(DeletedFile { file, round: 0 })
@@ -114,7 +117,8 @@ impl SelfCheck for DeletedFile {
     }
 }
 
-/// A directory whose files are in turn replaced by rename, overwritten in place, and deleted and recreated.
+/// A directory whose files are in turn replaced by rename, overwritten in place, and deleted and
+/// recreated.
 #[derive(Clone)]
 pub(crate) struct RewrittenFiles {
     dir: PathBuf,
@@ -141,8 +145,8 @@ impl RewrittenFiles {
         Ok(rewritten)
     }
 
-    /// Rewrites one file, retrying until it succeeds because the disk may be temporarily full. Checks block
-    /// meanwhile.
+    /// Rewrites one file, retrying until it succeeds because the disk may be temporarily full.
+    /// Checks block meanwhile.
     fn rewrite(&self, number: usize) {
         let mut rounds = locked(&self.rounds);
         rounds[number] += 1;
@@ -153,8 +157,8 @@ impl RewrittenFiles {
     }
 }
 
-/// Rewrites a file in one of three ways, depending on `round`: rename over it, overwrite it in place, or
-/// delete and recreate it.
+/// Rewrites a file in one of three ways, depending on `round`: rename over it, overwrite it in
+/// place, or delete and recreate it.
 fn rewrite(dir: &Path, number: usize, content: &[u8], round: u64) -> Result<()> {
     let path = dir.join(number.to_string());
     let draft = dir.join("draft");

@@ -1,6 +1,6 @@
-//! A self-checking workload for migration tests. It continuously changes its memory and files, holds many
-//! kinds of sockets, and always knows the expected value of every byte. Clients request checks over TCP (see
-//! `serve`).
+//! A self-checking workload for migration tests. It continuously changes its memory and files,
+//! holds many kinds of sockets, and always knows the expected value of every byte. Clients request
+//! checks over TCP (see `serve`).
 
 mod files;
 mod memory;
@@ -9,11 +9,12 @@ mod sockets;
 mod sys;
 mod workers;
 
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
 use anyhow::{Context, Result};
 use clap::Parser;
 use serve::Load;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Continuously change memory and files, hold sockets, and verify them on request (port 6379)
 #[derive(Debug, Clone, Parser)]
@@ -82,7 +83,8 @@ fn start(arguments: &Arguments) -> Result<Load> {
     Ok(Load::new(memory, checks, workers))
 }
 
-/// Locks a mutex, ignoring poisoning: the panic has already been printed, and the data still needs checking.
+/// Locks a mutex, ignoring poisoning: the panic has already been printed, and the data still needs
+/// checking.
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

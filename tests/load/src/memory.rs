@@ -1,15 +1,17 @@
 //! Memory that is continuously rewritten and whose expected contents are always known.
 //!
-//! Each page stores its number and generation, and the rest of the page is derived from those two. A separate
-//! table also records the generations, which detects stale or misplaced pages. Memory that was returned to
-//! the kernel must read as zero afterwards.
+//! Each page stores its number and generation, and the rest of the page is derived from those two.
+//! A separate table also records the generations, which detects stale or misplaced pages. Memory
+//! that was returned to the kernel must read as zero afterwards.
 
-use crate::sys::Block;
-use crate::{Arguments, SelfCheck, locked};
-use anyhow::{Result, ensure};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+
+use crate::sys::Block;
+use crate::{Arguments, SelfCheck, locked};
 
 const WORDS: usize = 512;
 const PAGES_PER_MIB: usize = 256;
@@ -18,7 +20,8 @@ const PAGE_BYTES: u64 = 4096;
 const TICK: Duration = Duration::from_millis(2);
 /// Maximum amount of lost time that a writer makes up for after a freeze.
 const MAX_CATCH_UP: Duration = Duration::from_millis(20);
-/// Size in words of each block that is allocated, filled and freed. `BLOCKS` of them exist at a time.
+/// Size in words of each block that is allocated, filled and freed. `BLOCKS` of them exist at a
+/// time.
 const BLOCK_WORDS: usize = 32 * 1024;
 const BLOCKS: usize = 8;
 const CHURN_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,7 +42,8 @@ struct Slice {
 pub(crate) fn start(arguments: &Arguments) -> Memory {
     let threads = arguments.threads.max(1);
     let pages = arguments.mib * PAGES_PER_MIB / threads;
-    let hot = if arguments.hot_mib == 0 { pages } else { arguments.hot_mib * PAGES_PER_MIB / threads };
+    let hot =
+        if arguments.hot_mib == 0 { pages } else { arguments.hot_mib * PAGES_PER_MIB / threads };
     let slices = (0..threads).map(|_| Mutex::new(Slice::new(pages, hot))).collect();
     let memory = Memory(Arc::new(slices));
     let rate = arguments.rate * 1_000_000 / threads as u64;
@@ -110,12 +114,17 @@ impl Slice {
                 let at = found[0];
                 let was = found[1];
                 anyhow::bail!(
-                    "expected page {number} at generation {generation}, found page {at} at generation {was}"
+                    "expected page {number} at generation {generation}, found page {at} at \
+                     generation {was}"
                 );
             }
         }
         let sum: u64 = self.generations.iter().sum();
-        ensure!(sum == self.writes, "page generations add up to {sum}, but {} writes were made", self.writes);
+        ensure!(
+            sum == self.writes,
+            "page generations add up to {sum}, but {} writes were made",
+            self.writes
+        );
         Ok(())
     }
 }
@@ -123,7 +132,8 @@ impl Slice {
 /// Returns the expected contents of a page at a generation.
 fn page(number: usize, generation: u64) -> [u64; WORDS] {
     let mut words = [0; WORDS];
-    let mut state = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ generation.wrapping_add(1);
+    let mut state =
+        (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ generation.wrapping_add(1);
     for word in &mut words {
         state = state.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         *word = state;
@@ -194,7 +204,10 @@ impl SelfCheck for Churn {
         for (full_of, block) in &mut all.blocks {
             let differs = block.words().iter().find(|word| *word != full_of);
             ensure!(differs.is_none(), "block filled with {full_of} contains {differs:?}");
-            ensure!(block.is_guarded()?, "guard page after the block filled with {full_of} is readable");
+            ensure!(
+                block.is_guarded()?,
+                "guard page after the block filled with {full_of} is readable"
+            );
         }
         Ok(())
     }

@@ -7,17 +7,20 @@
 //! talk ADDRESS ok                      starts a TCP echo stream with another dray-load
 //! ```
 //!
-//! The server also implements Redis's `INCR`, so that the Redis test client can measure its downtime.
+//! The server also implements Redis's `INCR`, so that the Redis test client can measure its
+//! downtime.
+
+use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::memory::Memory;
 use crate::sockets::{EchoStream, TCP_ECHO_PORT, echo_lines};
 use crate::workers::Worker;
 use crate::{SelfCheck, locked};
-use anyhow::{Context, Result, bail, ensure};
-use std::io::{BufRead, BufReader, ErrorKind, Write};
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 /// The control port. Like Redis, it accepts both IPv4 and IPv6 clients.
 const PORT: u16 = 6379;
@@ -37,7 +40,11 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    pub(crate) fn new(memory: Memory, things: Vec<Box<dyn SelfCheck>>, workers: Vec<Worker>) -> Load {
+    pub(crate) fn new(
+        memory: Memory,
+        things: Vec<Box<dyn SelfCheck>>,
+        workers: Vec<Worker>,
+    ) -> Load {
         Load {
             memory,
             checks: Mutex::new(things),
@@ -87,7 +94,9 @@ impl Load {
         loop {
             match listener.accept() {
                 Ok((stream, _)) => accepted.push(stream),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(accepted.len() - before),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    return Ok(accepted.len() - before);
+                }
                 Err(error) => return Err(error).context("failed to accept a connection"),
             }
         }
@@ -132,8 +141,9 @@ fn serve_connection(load: &Load, mut stream: TcpStream) -> Result<()> {
             }
             format!(":{}\r\n", load.counter.fetch_add(1, Ordering::Relaxed) + 1)
         } else {
-            let response =
-                load.handle_command(line.trim_end()).unwrap_or_else(|error| format!("error: {error:#}"));
+            let response = load
+                .handle_command(line.trim_end())
+                .unwrap_or_else(|error| format!("error: {error:#}"));
             response + "\n"
         };
         stream.write_all(answer.as_bytes())?;
@@ -145,7 +155,10 @@ fn serve_connection(load: &Load, mut stream: TcpStream) -> Result<()> {
 /// Serves commands on stdin. Worker processes use this, with their parent as the only client.
 pub(crate) fn serve_stdin(load: &Load) -> Result<()> {
     for line in std::io::stdin().lines() {
-        println!("{}", load.handle_command(&line?).unwrap_or_else(|error| format!("error: {error:#}")));
+        println!(
+            "{}",
+            load.handle_command(&line?).unwrap_or_else(|error| format!("error: {error:#}"))
+        );
     }
     Ok(())
 }

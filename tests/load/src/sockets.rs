@@ -1,12 +1,14 @@
 //! Socket state under test: Unix, TCP and UDP sockets with data in flight.
 
-use crate::{SelfCheck, locked};
-use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::net::{UnixDatagram, UnixStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{SelfCheck, locked};
 
 /// Port of the UDP echo server.
 const UDP_ECHO_PORT: u16 = 7001;
@@ -73,7 +75,8 @@ struct Progress {
 
 impl EchoStream {
     pub(crate) fn start(peer: SocketAddr) -> Result<EchoStream> {
-        let stream = TcpStream::connect(peer).with_context(|| format!("failed to connect to {peer}"))?;
+        let stream =
+            TcpStream::connect(peer).with_context(|| format!("failed to connect to {peer}"))?;
         let progress = Arc::new(Mutex::new(Progress { lines: 0, at: Instant::now(), error: None }));
         let conversation = EchoStream(progress.clone());
         std::thread::Builder::new().name("conversation".into()).spawn(move || {
@@ -128,7 +131,8 @@ impl SelfCheck for EchoStream {
 
 /// Starts a TCP echo server on the IPv6 loopback and returns its address.
 pub(crate) fn echo_on_loopback() -> Result<SocketAddr> {
-    let listener = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).context("failed to listen on ::1")?;
+    let listener =
+        TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).context("failed to listen on ::1")?;
     let address = listener.local_addr()?;
     echo_lines(listener)?;
     Ok(address)

@@ -1,9 +1,11 @@
 //! Worker processes: additional copies of `dray-load`, controlled by the main process.
 
-use crate::Arguments;
-use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::Arguments;
 
 /// A worker process that reads commands from stdin.
 pub(crate) struct Worker {
@@ -28,7 +30,8 @@ impl Worker {
         }
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let commands = child.stdin.take().context("worker's stdin is not piped")?;
-        let responses = BufReader::new(child.stdout.take().context("worker's stdout is not piped")?);
+        let responses =
+            BufReader::new(child.stdout.take().context("worker's stdout is not piped")?);
         Ok(Worker { commands, responses, _child: child })
     }
 

@@ -1,20 +1,22 @@
 //! The cluster's invariants, checked after every simulated event.
 
-use crate::fabric::ContainerStart;
-use crate::kernel::{Container, ContainerState, PAGES};
-use crate::node::{Node, VolumeContents, number_of};
-use crate::replicas::ReplicaCheck;
-use crate::scheduler::Scheduler;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::ids::{CheckpointName, Epoch, GroupId, InstanceId, MigrationId, NodeName, TaskId};
 use dray_model::{
-    Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase,
-    VolumeDir, VolumeId,
+    Checkpoint, CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task,
+    TaskPhase, VolumeDir, VolumeId,
 };
 use dray_scheduler_core::checkpoints::chain;
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::state::CHECKPOINT_COPIES;
 use dray_scheduler_core::{Change, ClusterVersion, Lane, RaftReplica, State};
-use std::collections::{BTreeMap, BTreeSet};
+
+use crate::fabric::ContainerStart;
+use crate::kernel::{Container, ContainerState, PAGES};
+use crate::node::{Node, VolumeContents, number_of};
+use crate::replicas::ReplicaCheck;
+use crate::scheduler::Scheduler;
 
 /// A safety or liveness invariant that a simulation run violated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -40,7 +42,9 @@ pub enum InvariantViolation {
     #[error("{task} is running on {} at the same time", .nodes.join(" and "))]
     RunsTwice { task: TaskId, nodes: Vec<String> },
     /// A task resumed from an earlier state, losing work it had already done.
-    #[error("{task} lost progress: it resumed at counter {count} on {node}, but had reached {seen}")]
+    #[error(
+        "{task} lost progress: it resumed at counter {count} on {node}, but had reached {seen}"
+    )]
     ProgressLost {
         task: TaskId,
         node: String,
@@ -52,7 +56,8 @@ pub enum InvariantViolation {
     /// Pages fetched during post-copy differ from what the task had written.
     #[error("{task} has corrupt memory on {node} after a post-copy fetch")]
     WrongMemory { task: TaskId, node: String },
-    /// A migration was committed although the source still ran the task or the target lacked an exact copy.
+    /// A migration was committed although the source still ran the task or the target lacked an
+    /// exact copy.
     #[error("{migration} was committed, but {what}")]
     InvalidCommit { migration: MigrationId, what: String },
     /// A migration was aborted, but the task is gone from the source node.
@@ -169,7 +174,8 @@ pub struct InvariantChecker {
     adopted_migrations: BTreeSet<MigrationId>,
     /// Number of times that the cluster was resumed.
     pub adoptions: u64,
-    /// The volumes that a resumed cluster lists although no node has them. A task refuses to start with one.
+    /// The volumes that a resumed cluster lists although no node has them. A task refuses to start
+    /// with one.
     pub missing_volumes: BTreeSet<VolumeDir>,
 }
 
@@ -232,7 +238,8 @@ impl InvariantChecker {
         }
     }
 
-    /// Whether the newest log can be checked against the nodes, which it can't between its loss and the resume.
+    /// Whether the newest log can be checked against the nodes, which it can't between its loss and
+    /// the resume.
     ///
     /// # Errors
     /// Fails if the cluster has just been resumed without a task that runs.
@@ -242,7 +249,8 @@ impl InvariantChecker {
         nodes: &BTreeMap<u64, Node>,
     ) -> Result<bool, InvariantViolation> {
         let Some(lost) = self.lost_generation else { return Ok(true) };
-        let states = || schedulers.values().filter_map(Scheduler::durable_replica).map(RaftReplica::state);
+        let states =
+            || schedulers.values().filter_map(Scheduler::durable_replica).map(RaftReplica::state);
         let Some(state) = states().find(|state| state.identity().generation() > lost) else {
             if let Some(on_hold) = states().find(|state| state.identity().is_on_hold()) {
                 self.removed_unseen = removed_unseen(on_hold, nodes);
@@ -255,14 +263,20 @@ impl InvariantChecker {
         };
         self.migrations = state.migrations().values().map(decided).collect();
         let is_stored = |node: &NodeName, dir| {
-            number_of(node).and_then(|id| nodes.get(&id)).is_some_and(|node| node.volumes.contains_key(dir))
+            number_of(node)
+                .and_then(|id| nodes.get(&id))
+                .is_some_and(|node| node.volumes.contains_key(dir))
         };
-        let missing =
-            state.volumes().records().values().filter(|one| one.used && !is_stored(&one.node, &one.dir));
+        let missing = state
+            .volumes()
+            .records()
+            .values()
+            .filter(|one| one.used && !is_stored(&one.node, &one.dir));
         self.missing_volumes.extend(missing.map(|one| one.dir.clone()));
         // The log may list a checkpoint that a missing node has deleted since.
-        let is_gone =
-            |one: &&Checkpoint| !nodes.values().any(|node| node.checkpoint_files.contains_key(&one.name));
+        let is_gone = |one: &&Checkpoint| {
+            !nodes.values().any(|node| node.checkpoint_files.contains_key(&one.name))
+        };
         self.deleted_checkpoints = state
             .checkpoints()
             .values()
@@ -273,8 +287,9 @@ impl InvariantChecker {
         self.adopted_migrations = self.migrations.keys().copied().collect();
         // A known limit: an outdated copy is adopted if the task has ended everywhere else.
         let containers = || nodes.values().flat_map(|node| node.kernel.containers.values());
-        self.seen
-            .retain(|id, count| containers().any(|one| one.execution_id == *id && one.counter >= *count));
+        self.seen.retain(|id, count| {
+            containers().any(|one| one.execution_id == *id && one.counter >= *count)
+        });
         // What no node knows of is lost with the log, and may happen again.
         self.done.clear();
         self.migrated.clear();
@@ -283,8 +298,8 @@ impl InvariantChecker {
         Ok(true)
     }
 
-    /// Checks that the schedulers agree with each other, and that their newest state matches what is on the
-    /// nodes.
+    /// Checks that the schedulers agree with each other, and that their newest state matches what
+    /// is on the nodes.
     pub fn check_state(
         &mut self,
         schedulers: &BTreeMap<u64, Scheduler>,
@@ -347,7 +362,9 @@ impl InvariantChecker {
             if self.missing_volumes.contains(&volume.dir) {
                 continue;
             }
-            let Some(node) = number_of(&volume.node).and_then(|id| nodes.get(&id)) else { continue };
+            let Some(node) = number_of(&volume.node).and_then(|id| nodes.get(&id)) else {
+                continue;
+            };
             let lost = |what: String| {
                 Err(InvariantViolation::VolumeLost {
                     volume: volume.id.clone(),
@@ -391,7 +408,8 @@ impl InvariantChecker {
         nodes: &BTreeMap<u64, Node>,
     ) -> Result<(), InvariantViolation> {
         let side = |name| number_of(name).and_then(|id| nodes.get(&id));
-        let (Some(source), Some(target)) = (side(&migration.source), side(&migration.target)) else {
+        let (Some(source), Some(target)) = (side(&migration.source), side(&migration.target))
+        else {
             return Ok(());
         };
         let instance = |epoch| InstanceId { task: migration.task.clone(), epoch };
@@ -404,8 +422,9 @@ impl InvariantChecker {
             source_had_task: at_source.is_some(),
         };
         let known = self.migrations.get(&migration.id).copied().unwrap_or(begun);
-        let previous =
-            self.migrations.insert(migration.id, TrackedMigration { phase: migration.phase, ..known });
+        let previous = self
+            .migrations
+            .insert(migration.id, TrackedMigration { phase: migration.phase, ..known });
         if previous.is_none_or(|before| before.phase != migration.phase) {
             let source = migration.source.clone();
             let target = migration.target.clone();
@@ -448,8 +467,9 @@ impl InvariantChecker {
     fn count(&mut self, migration: &Migration) {
         let copied = migration.history.iter().any(|time| time.phase == MigrationPhase::PreCopy);
         self.committed += 1;
-        self.balanced +=
-            u64::from(["CPU:", "spread:", "capacity:"].iter().any(|why| migration.reason.starts_with(why)));
+        self.balanced += u64::from(
+            ["CPU:", "spread:", "capacity:"].iter().any(|why| migration.reason.starts_with(why)),
+        );
         self.grouped += u64::from(migration.group.is_some());
         self.forced += u64::from(migration.forced);
         self.copied += u64::from(copied);
@@ -458,8 +478,8 @@ impl InvariantChecker {
     /// Checks a container start, either from scratch or from a checkpoint.
     ///
     /// # Errors
-    /// Fails if the task had already finished, or started from scratch when it should have kept its migrated
-    /// or checkpointed state.
+    /// Fails if the task had already finished, or started from scratch when it should have kept its
+    /// migrated or checkpointed state.
     pub fn check_start(
         &mut self,
         start: &ContainerStart,
@@ -467,10 +487,14 @@ impl InvariantChecker {
     ) -> Result<(), InvariantViolation> {
         let instance = || start.instance.clone();
         let moved = self.migrated.remove(&start.instance);
-        let newest = schedulers.values().filter_map(Scheduler::state).max_by_key(|state| state.applied());
+        let newest =
+            schedulers.values().filter_map(Scheduler::state).max_by_key(|state| state.applied());
         let task = newest.and_then(|state| state.task(&start.instance.task));
         let is_of_task = |task: &&Task| task.epoch == start.instance.epoch;
-        if task.filter(is_of_task).is_some_and(|task| newest.is_some_and(|state| state.has_exited(task))) {
+        if task
+            .filter(is_of_task)
+            .is_some_and(|task| newest.is_some_and(|state| state.has_exited(task)))
+        {
             return Err(InvariantViolation::DoneTwice { instance: instance() });
         }
         self.restored += u64::from(start.restored);
@@ -498,15 +522,16 @@ fn removed_unseen(state: &State, nodes: &BTreeMap<u64, Node>) -> BTreeSet<Instan
     containers.filter(|id| state.task(&id.task).is_none()).cloned().collect()
 }
 
-/// Checks that each container that a node runs, as its assignment wants, still belongs to that node. The exception is
-/// a change that the restored log has and the node hasn't heard of.
+/// Checks that each container that a node runs, as its assignment wants, still belongs to that
+/// node. The exception is a change that the restored log has and the node hasn't heard of.
 fn running_tasks_are_adopted(
     state: &State,
     nodes: &BTreeMap<u64, Node>,
     removed: &BTreeSet<InstanceId>,
 ) -> Result<(), InvariantViolation> {
     for node in nodes.values() {
-        let running = node.kernel.containers.iter().filter(|(_, one)| one.state == ContainerState::Running);
+        let running =
+            node.kernel.containers.iter().filter(|(_, one)| one.state == ContainerState::Running);
         for (id, _) in running.filter(|(id, _)| {
             node.assignment().task(id).is_some_and(|task| task.desired == DesiredState::Run)
         }) {
@@ -523,8 +548,13 @@ fn running_tasks_are_adopted(
 }
 
 /// Checks that the pages fetched during post-copy match what the task had written.
-fn check_memory(id: &InstanceId, container: &Container, node: u64) -> Result<(), InvariantViolation> {
-    let wrong = || InvariantViolation::WrongMemory { task: id.task.clone(), node: format!("node-{node}") };
+fn check_memory(
+    id: &InstanceId,
+    container: &Container,
+    node: u64,
+) -> Result<(), InvariantViolation> {
+    let wrong =
+        || InvariantViolation::WrongMemory { task: id.task.clone(), node: format!("node-{node}") };
     if container.memory_is_intact() { Ok(()) } else { Err(wrong()) }
 }
 
@@ -561,15 +591,16 @@ fn migration_limits_hold(
     exempt: &BTreeSet<MigrationId>,
 ) -> Result<(), InvariantViolation> {
     let mut moves: BTreeMap<(Lane<'_>, BTreeSet<&NodeName>), BTreeSet<String>> = BTreeMap::new();
-    for m in state
-        .migrations()
-        .values()
-        .filter(|m| m.is_in_progress() && !exempt.contains(&m.id) && !target_lost_after_commit(state, m))
-    {
+    for m in state.migrations().values().filter(|m| {
+        m.is_in_progress() && !exempt.contains(&m.id) && !target_lost_after_commit(state, m)
+    }) {
         let name = m.group.map_or_else(|| m.id.to_string(), |group| group.to_string());
         let sites = [vec![&m.source], vec![&m.target], vec![&m.source, &m.target]];
         for site in sites {
-            moves.entry((Lane::of(m), site.into_iter().collect())).or_default().insert(name.clone());
+            moves
+                .entry((Lane::of(m), site.into_iter().collect()))
+                .or_default()
+                .insert(name.clone());
         }
     }
     let most = |site: &BTreeSet<&NodeName>| match site.len() {
@@ -615,7 +646,9 @@ fn every_checkpoint_is_somewhere(
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready() && !c.deleted) {
         let is_lost = |one: &&Checkpoint| {
             let digest = one.file.as_ref().map(|file| &file.digest);
-            let has = |node: &Node| node.checkpoint_files.get(&one.name).map(|saved| &saved.digest) == digest;
+            let has = |node: &Node| {
+                node.checkpoint_files.get(&one.name).map(|saved| &saved.digest) == digest
+            };
             !nodes.values().any(has) && !exempt.contains(&one.name)
         };
         if let Some(lost) = chain(state, checkpoint).find(is_lost) {
@@ -627,10 +660,16 @@ fn every_checkpoint_is_somewhere(
     Ok(())
 }
 
-/// Checks that a member of a migration group is frozen only after all members have converged or been forced.
-fn nobody_froze_alone(state: &State, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
+/// Checks that a member of a migration group is frozen only after all members have converged or
+/// been forced.
+fn nobody_froze_alone(
+    state: &State,
+    nodes: &BTreeMap<u64, Node>,
+) -> Result<(), InvariantViolation> {
     let containers = nodes.values().flat_map(|node| node.kernel.containers.values());
-    for migration in containers.filter(|c| c.state == ContainerState::Frozen).filter_map(|c| c.frozen_for) {
+    for migration in
+        containers.filter(|c| c.state == ContainerState::Frozen).filter_map(|c| c.frozen_for)
+    {
         let Some(group) = state.migration(migration).and_then(|m| m.group) else { continue };
         let waits = |m: &&Migration| m.phase < MigrationPhase::Converged && !m.forced;
         if let Some(other) = state.group(group).find(waits) {
@@ -656,7 +695,10 @@ fn check_commit(
     at_source: Option<&Container>,
     at_target: Option<&Container>,
 ) -> Result<(), InvariantViolation> {
-    let bad = |what: &str| InvariantViolation::InvalidCommit { migration: migration.id, what: what.into() };
+    let bad = |what: &str| InvariantViolation::InvalidCommit {
+        migration: migration.id,
+        what: what.into(),
+    };
     let target = at_target.ok_or_else(|| bad("the target node does not have the task"))?;
     if let Some(source) = at_source {
         if source.state == ContainerState::Running {
@@ -665,7 +707,8 @@ fn check_commit(
         if (source.execution_id, source.counter) != (target.execution_id, target.counter) {
             return Err(bad("the task's state differs between source and target"));
         }
-        let differs = |page: &usize| !target.lacks(*page) && source.memory[*page] != target.memory[*page];
+        let differs =
+            |page: &usize| !target.lacks(*page) && source.memory[*page] != target.memory[*page];
         if (0..PAGES).any(|page| differs(&page)) {
             return Err(bad("some memory pages differ between source and target"));
         }
@@ -674,13 +717,18 @@ fn check_commit(
 }
 
 /// Returns why the cluster hasn't converged to its desired state, or `None` if it has.
-pub fn unconverged(schedulers: &BTreeMap<u64, Scheduler>, nodes: &BTreeMap<u64, Node>) -> Option<String> {
+pub fn unconverged(
+    schedulers: &BTreeMap<u64, Scheduler>,
+    nodes: &BTreeMap<u64, Node>,
+) -> Option<String> {
     let states: Vec<&State> = schedulers.values().filter_map(Scheduler::state).collect();
     let [first, ..] = states.as_slice() else { return Some("no scheduler is running".into()) };
     if states.len() < 3 || states.iter().any(|state| state.applied() != first.applied()) {
         return Some("a scheduler is down or lags behind the others".into());
     }
-    if first.members().voters().count() < 3 || schedulers.values().any(|scheduler| scheduler.is_retiring) {
+    if first.members().voters().count() < 3
+        || schedulers.values().any(|scheduler| scheduler.is_retiring)
+    {
         return Some("a scheduler is still being replaced".into());
     }
     if states.iter().any(|state| state != first) {
@@ -697,31 +745,41 @@ fn unconverged_state(state: &State) -> Option<String> {
     }
     let lost = state.nodes().values().find(|node| node.liveness == Liveness::Lost);
     let open = state.migrations().values().find(|m| !m.phase.is_final());
-    let wanted = |w: &&dray_model::Workload| state.tasks_of(&w.name).count() != w.spec.replicas as usize;
+    let wanted =
+        |w: &&dray_model::Workload| state.tasks_of(&w.name).count() != w.spec.replicas as usize;
     let short = state.workloads().values().map(AsRef::as_ref).find(wanted);
     let idle = |task: &&Task| task.observed.phase != TaskPhase::Running && task.suspended.is_none();
     let idle = state.tasks().values().map(AsRef::as_ref).find(idle);
     let is_updated = |w: &&dray_model::Workload| {
         w.rollout.is_some()
-            || state.tasks_of(&w.name).any(|task| task.revision != w.revision && task.suspended.is_none())
+            || state
+                .tasks_of(&w.name)
+                .any(|task| task.revision != w.revision && task.suspended.is_none())
     };
     let updated = state.workloads().values().map(AsRef::as_ref).find(is_updated);
-    let stopping =
-        state.checkpoints().values().find(|one| one.phase == CheckpointPhase::Taking && !one.leave_running);
-    None.or_else(|| stopping.map(|one| format!("checkpoint {} is about to stop its task", one.name)))
-        .or_else(|| lost.map(|node| format!("{} is lost", node.name)))
-        .or_else(|| open.map(|m| format!("{} is {:?}", m.id, m.phase)))
-        .or_else(|| short.map(|w| format!("{} has too few or too many tasks", w.name)))
-        .or_else(|| idle.map(|task| format!("{} is {:?}", task.id, task.observed.phase)))
-        .or_else(|| {
-            updated.map(|w| {
-                format!("{} has not finished rolling out revision {}: {:?}", w.name, w.revision, w.rollout)
-            })
+    let stopping = state
+        .checkpoints()
+        .values()
+        .find(|one| one.phase == CheckpointPhase::Taking && !one.leave_running);
+    None.or_else(|| {
+        stopping.map(|one| format!("checkpoint {} is about to stop its task", one.name))
+    })
+    .or_else(|| lost.map(|node| format!("{} is lost", node.name)))
+    .or_else(|| open.map(|m| format!("{} is {:?}", m.id, m.phase)))
+    .or_else(|| short.map(|w| format!("{} has too few or too many tasks", w.name)))
+    .or_else(|| idle.map(|task| format!("{} is {:?}", task.id, task.observed.phase)))
+    .or_else(|| {
+        updated.map(|w| {
+            format!(
+                "{} has not finished rolling out revision {}: {:?}",
+                w.name, w.revision, w.rollout
+            )
         })
+    })
 }
 
-/// Returns a problem unless each checkpoint file is on two nodes, the schedulers know its holders, and no
-/// orphaned files remain.
+/// Returns a problem unless each checkpoint file is on two nodes, the schedulers know its holders,
+/// and no orphaned files remain.
 fn unconverged_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     for checkpoint in state.checkpoints().values().filter(|c| c.is_ready()) {
         let has = |node: &&Node| node.checkpoint_files.contains_key(&checkpoint.name);
@@ -738,7 +796,8 @@ fn unconverged_files(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<Strin
     kept.find(unknown).map(|name| format!("orphaned file of checkpoint {name} was not removed"))
 }
 
-/// Returns a problem unless every task runs unthrottled on its assigned node and no other containers exist.
+/// Returns a problem unless every task runs unthrottled on its assigned node and no other
+/// containers exist.
 fn unconverged_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<String> {
     let mut wanted = BTreeSet::new();
     for task in state.tasks().values().filter(|task| task.desired == DesiredState::Run) {
@@ -760,5 +819,7 @@ fn unconverged_nodes(state: &State, nodes: &BTreeMap<u64, Node>) -> Option<Strin
         return Some(format!("{id} is not running on node-{node}"));
     }
     let left = there.iter().find(|(node, id, _)| !wanted.contains(&(*node, id.clone())));
-    left.map(|(node, id, run)| format!("orphaned container {id} remains on node-{node} in state {run:?}"))
+    left.map(|(node, id, run)| {
+        format!("orphaned container {id} remains on node-{node} in state {run:?}")
+    })
 }

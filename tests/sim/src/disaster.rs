@@ -1,12 +1,14 @@
-//! The loss of two schedulers or of all, in the middle of the usual faults. A simulated operator recovers the survivor or
-//! restores a backup of any age, and resumes the cluster as `docs/recovery.md` describes.
+//! The loss of two schedulers or of all, in the middle of the usual faults. A simulated operator
+//! recovers the survivor or restores a backup of any age, and resumes the cluster as
+//! `docs/recovery.md` describes.
+
+use dray_model::Volume;
+use dray_scheduler_core::{Op, RaftReplica};
 
 use crate::check::InvariantViolation;
 use crate::node::number_of;
 use crate::scheduler::Scheduler;
 use crate::world::World;
-use dray_model::Volume;
-use dray_scheduler_core::{Op, RaftReplica};
 
 /// How long the operator may need for each step, including the faults that delay it.
 const STEP_TIMEOUT_MS: u64 = 200_000;
@@ -38,7 +40,9 @@ pub fn run(world: &mut World, mut backups: Vec<Vec<u8>>) -> Result<(), Invariant
     for scheduler in world.schedulers.values_mut().filter(|one| one.id != machine || !can_recover) {
         scheduler.reinstall(&mut world.fabric);
     }
-    repeat(world, "the cluster was not taken over", |world| take_over(world, machine, backup.as_deref()))?;
+    repeat(world, "the cluster was not taken over", |world| {
+        take_over(world, machine, backup.as_deref())
+    })?;
     repeat(world, "the cluster was not resumed", |world| Ok(resume(world)))?;
     run_for(world, 1..15_000)?;
     world.stop_faults();
@@ -65,7 +69,9 @@ fn repeat(
     while !step(world)? {
         run_for(world, 100..3_000)?;
         match world.fabric.now_ms - started_ms {
-            STEP_TIMEOUT_MS.. => return Err(InvariantViolation::NotConverged { what: failure.into() }),
+            STEP_TIMEOUT_MS.. => {
+                return Err(InvariantViolation::NotConverged { what: failure.into() });
+            }
             FAULTS_MS.. if !world.user.quiet => world.stop_faults(),
             _ => {}
         }
@@ -73,13 +79,18 @@ fn repeat(
     Ok(())
 }
 
-fn take_over(world: &mut World, machine: u64, backup: Option<&[u8]>) -> Result<bool, InvariantViolation> {
+fn take_over(
+    world: &mut World,
+    machine: u64,
+    backup: Option<&[u8]>,
+) -> Result<bool, InvariantViolation> {
     let mut replicas = world.schedulers.values().filter_map(Scheduler::durable_replica);
     if replicas.any(|one| one.state().identity().is_on_hold()) {
         return Ok(true);
     }
     let Some(scheduler) = world.schedulers.get_mut(&machine) else { return Ok(false) };
-    if let Some(replica) = scheduler.durable_replica().filter(|replica| replica.leader().is_none()) {
+    if let Some(replica) = scheduler.durable_replica().filter(|replica| replica.leader().is_none())
+    {
         let backup = backup.filter(|_| !has_data(replica));
         scheduler.take_over(backup, &mut world.fabric)?;
     }
@@ -90,16 +101,23 @@ fn take_over(world: &mut World, machine: u64, backup: Option<&[u8]>) -> Result<b
 fn resume(world: &mut World) -> bool {
     let missing = world.latest().map(|state| state.missing_nodes()).unwrap_or_default();
     if missing.iter().all(|node| number_of(node).is_some_and(|id| world.nodes[&id].off)) {
-        request(world, &Op::ResumeCluster { ignore_missing_nodes: !missing.is_empty(), etag: None });
+        request(
+            world,
+            &Op::ResumeCluster { ignore_missing_nodes: !missing.is_empty(), etag: None },
+        );
     }
     world.check.lost_generation.is_none()
 }
 
-/// Deletes the volumes and checkpoints that no node has. The simulation has no found volumes to attach.
+/// Deletes the volumes and checkpoints that no node has. The simulation has no found volumes to
+/// attach.
 fn delete_missing_data(world: &mut World) -> bool {
     let Some(state) = world.latest() else { return false };
-    let volumes =
-        state.volumes().records().values().filter(|one| world.check.missing_volumes.contains(&one.dir));
+    let volumes = state
+        .volumes()
+        .records()
+        .values()
+        .filter(|one| world.check.missing_volumes.contains(&one.dir));
     let volumes = volumes.flat_map(|Volume { id, .. }| {
         [
             Op::DeleteWorkload { name: id.task.workload.clone(), volumes: true },
@@ -110,8 +128,9 @@ fn delete_missing_data(world: &mut World) -> bool {
         .checkpoints()
         .values()
         .filter(|one| one.is_ready() && world.check.deleted_checkpoints.contains(&one.name));
-    let ops: Vec<Op> =
-        volumes.chain(checkpoints.map(|one| Op::DeleteCheckpoint { name: one.name.clone() })).collect();
+    let ops: Vec<Op> = volumes
+        .chain(checkpoints.map(|one| Op::DeleteCheckpoint { name: one.name.clone() }))
+        .collect();
     for op in ops.iter() {
         request(world, op);
     }

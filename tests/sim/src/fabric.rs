@@ -1,8 +1,14 @@
 //! Virtual time, the event queue and the simulated network.
 //!
-//! Raft messages are datagrams, which may be lost, duplicated, delayed or reordered. An agent session is a
-//! stream: messages arrive in order until the first loss. After that, nothing more arrives in that direction,
-//! and neither end is notified.
+//! Raft messages are datagrams, which may be lost, duplicated, delayed or reordered. An agent
+//! session is a stream: messages arrive in order until the first loss. After that, nothing more
+//! arrives in that direction, and neither end is notified.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::fmt;
+
+use dray_model::ids::InstanceId;
 
 use crate::failpoints::FaultInjector;
 use crate::faults::Fault;
@@ -11,10 +17,6 @@ use crate::operator_errors::SafeguardCounts;
 use crate::rng::SimRng;
 use crate::scheduler::{self, ToNode};
 use crate::user::{UserRequest, UserResponse};
-use dray_model::ids::InstanceId;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use std::fmt;
 
 /// A machine on the simulated network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,7 +132,8 @@ struct Stream {
 pub struct Fabric {
     /// Virtual time in milliseconds.
     pub now_ms: u64,
-    /// Offset of the nodes' wall clocks from `now_ms`. They follow the leader's clock, as if by NTP.
+    /// Offset of the nodes' wall clocks from `now_ms`. They follow the leader's clock, as if by
+    /// NTP.
     pub wall_ahead_ms: u64,
     pub rng: SimRng,
     /// Current network and disk fault rates.
@@ -210,22 +213,26 @@ impl Fabric {
         self.send_bulk(0, from, to, packet)
     }
 
-    /// Sends a datagram, adding the time that the link needs to transmit `bytes`. Returns whether at least
-    /// one copy is in flight.
+    /// Sends a datagram, adding the time that the link needs to transmit `bytes`. Returns whether
+    /// at least one copy is in flight.
     pub fn send_bulk(&mut self, bytes: u64, from: Host, to: Host, packet: Packet) -> bool {
         let takes_ms = (bytes >> 20) * self.fault_rates.mib_us / 1000;
         let mut sent = false;
         for _ in 0..=u64::from(self.rng.chance(self.fault_rates.duplication)) {
             if self.reaches(from, to) && !self.rng.chance(self.fault_rates.loss) {
                 let delay = self.rng.delay(1..6, 6..400);
-                self.after(takes_ms + delay, SimEvent::Arrives { from, to, packet: packet.clone() });
+                self.after(
+                    takes_ms + delay,
+                    SimEvent::Arrives { from, to, packet: packet.clone() },
+                );
                 sent = true;
             }
         }
         sent
     }
 
-    /// Sends a message on a session's ordered stream. A loss breaks that direction of the stream permanently.
+    /// Sends a message on a session's ordered stream. A loss breaks that direction of the stream
+    /// permanently.
     pub fn stream(&mut self, session: u64, from: Host, to: Host, packet: Packet) {
         let now_ms = self.now_ms;
         let reaches = self.reaches(from, to);

@@ -1,8 +1,8 @@
 //! The agents' migration failpoints, and the faults injected at them.
 //!
-//! The failpoints have the same names as in the real agent (`tests/e2e/src/cluster/faults.rs`). Each run arms a few
-//! injections, which pair a failpoint with a fault action. The seed selects them in rotation, so any range of
-//! seeds arms all pairs about equally often.
+//! The failpoints have the same names as in the real agent (`tests/e2e/src/cluster/faults.rs`).
+//! Each run arms a few injections, which pair a failpoint with a fault action. The seed selects
+//! them in rotation, so any range of seeds arms all pairs about equally often.
 
 use std::fmt;
 use std::ops::Range;
@@ -144,11 +144,12 @@ pub struct Injection {
 
 /// Number of injections armed in a run that has any.
 const INJECTIONS_PER_RUN: u64 = 6;
-/// Step between consecutive injections in the list of (failpoint, action) pairs. It is coprime to the number
-/// of pairs, and changes both failpoint and action.
+/// Step between consecutive injections in the list of (failpoint, action) pairs. It is coprime to
+/// the number of pairs, and changes both failpoint and action.
 const STRIDE: u64 = 43;
-/// Index ranges of `Failpoint::ALL`. A run's injections all come from one range, because few migrations would
-/// reach late failpoints after faults at early ones. Rarely reached ranges are listed twice.
+/// Index ranges of `Failpoint::ALL`. A run's injections all come from one range, because few
+/// migrations would reach late failpoints after faults at early ones. Rarely reached ranges are
+/// listed twice.
 const FAILPOINT_RANGES: [Range<usize>; 11] =
     [0..2, 2..3, 3..4, 4..6, 6..8, 8..10, 10..12, 12..15, 12..15, 15..18, 15..18];
 /// The rotation of fault actions. `Fail` and `Kill` are the most revealing, so they appear twice.
@@ -167,11 +168,13 @@ impl Injection {
     /// Returns the injections to arm for a seed. One seed in twelve has none.
     pub fn for_seed(seed: u64) -> Vec<Injection> {
         let runs = FAILPOINT_RANGES.len() as u64 + 1;
-        let stretch =
-            usize::try_from(seed % runs).ok().and_then(|number| FAILPOINT_RANGES.get(number).cloned());
+        let stretch = usize::try_from(seed % runs)
+            .ok()
+            .and_then(|number| FAILPOINT_RANGES.get(number).cloned());
         let pairs = pairs(&Failpoint::ALL[stretch.unwrap_or(0..0)], &ACTION_ROTATION);
-        let index =
-            |i: u64| (seed / runs).wrapping_mul(INJECTIONS_PER_RUN).wrapping_add(i).wrapping_mul(STRIDE);
+        let index = |i: u64| {
+            (seed / runs).wrapping_mul(INJECTIONS_PER_RUN).wrapping_add(i).wrapping_mul(STRIDE)
+        };
         let place = |i: u64| usize::try_from(index(i).checked_rem(pairs.len() as u64)?).ok();
         (0..INJECTIONS_PER_RUN).filter_map(|i| pairs.get(place(i)?).copied()).collect()
     }
@@ -179,7 +182,10 @@ impl Injection {
 
 fn pairs(points: &[Failpoint], strikes: &[FaultAction]) -> Vec<Injection> {
     let at = |point: &Failpoint| {
-        strikes.iter().map(|strike| Injection { point: *point, action: *strike }).collect::<Vec<_>>()
+        strikes
+            .iter()
+            .map(|strike| Injection { point: *point, action: *strike })
+            .collect::<Vec<_>>()
     };
     points.iter().flat_map(at).collect()
 }
@@ -271,8 +277,8 @@ impl FaultInjector {
         self.armed.clear();
     }
 
-    /// Called when an agent reaches a failpoint. Fires the first injection armed there, if any, and returns
-    /// its action.
+    /// Called when an agent reaches a failpoint. Fires the first injection armed there, if any, and
+    /// returns its action.
     pub fn hit(&mut self, point: Failpoint, node: u64, peer: u64) -> Option<FaultAction> {
         let found = self.armed.iter().position(|injection| injection.point == point)?;
         let injection = self.armed.remove(found);

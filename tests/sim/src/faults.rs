@@ -1,5 +1,9 @@
-//! Fault injection: what fails, and when. Each run first draws a fault profile, from mild to severe. Some
-//! runs also play a scripted scenario: a sequence of faults that random injection would rarely produce.
+//! Fault injection: what fails, and when. Each run first draws a fault profile, from mild to
+//! severe. Some runs also play a scripted scenario: a sequence of faults that random injection
+//! would rarely produce.
+
+use dray_model::MigrationPhase;
+use dray_scheduler_core::RaftReplica;
 
 use crate::check::PhaseChange;
 use crate::fabric::{Fabric, FaultRates, Host, SimEvent};
@@ -8,8 +12,6 @@ use crate::node::{name, number_of};
 use crate::rng::SimRng;
 use crate::scheduler::Scheduler;
 use crate::world::World;
-use dray_model::MigrationPhase;
-use dray_scheduler_core::RaftReplica;
 
 /// How often, and which, faults occur in one simulation run.
 #[derive(Debug, Clone, Copy)]
@@ -23,8 +25,8 @@ pub struct FaultProfile {
 }
 
 impl FaultProfile {
-    /// Draws a random profile. With failpoint injections armed, other faults are rarer, so that migrations
-    /// get far enough to hit the failpoints.
+    /// Draws a random profile. With failpoint injections armed, other faults are rarer, so that
+    /// migrations get far enough to hit the failpoints.
     pub fn draw(rng: &mut SimRng, has_injections: bool) -> FaultProfile {
         let longest = rng.range(1_000..12_000);
         let rough = rng.chance(500);
@@ -60,8 +62,8 @@ pub enum Fault {
     SplitScheduler(u64),
     /// Partitions this many nodes from all schedulers. The nodes can still reach each other.
     Orphan(u64),
-    /// Creates a stale leader: partitions the leader and the given node from the other schedulers, and pauses
-    /// the leader for the given milliseconds.
+    /// Creates a stale leader: partitions the leader and the given node from the other schedulers,
+    /// and pauses the leader for the given milliseconds.
     Depose(u64, u64),
     /// Kills a scheduler process.
     KillScheduler(u64),
@@ -108,18 +110,26 @@ impl PhaseFault {
     /// Draws a random migration phase and a component to fail in it.
     pub fn draw(rng: &mut SimRng) -> Option<PhaseFault> {
         use MigrationPhase::{
-            Aborted, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved, Restored,
-            Resumed,
+            Aborted, Committed, Converged, Filled, Frozen, PreCopy, Prepared, Requested, Reserved,
+            Restored, Resumed,
         };
         let phases = [
-            Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed, Resumed, Filled,
-            Aborted,
+            Requested, Reserved, Prepared, PreCopy, Converged, Frozen, Restored, Committed,
+            Resumed, Filled, Aborted,
         ];
         use FaultComponent::{
             Container, Leader, Link, SourceAgent, SourceMachine, TargetAgent, TargetMachine,
         };
-        let components =
-            [SourceAgent, TargetAgent, SourceMachine, TargetMachine, Container, Link, Leader, Leader];
+        let components = [
+            SourceAgent,
+            TargetAgent,
+            SourceMachine,
+            TargetMachine,
+            Container,
+            Link,
+            Leader,
+            Leader,
+        ];
         Some(PhaseFault { phase: rng.pick(&phases)?, component: rng.pick(&components)? })
     }
 
@@ -163,14 +173,16 @@ fn leader(world: &World) -> Option<u64> {
     world.schedulers.values().find(leads).map(|scheduler| scheduler.id)
 }
 
-/// Applies the effects of a fired injection that lie outside the failing step: kills and partitions. Re-arms
-/// the injection if the process to kill isn't running.
+/// Applies the effects of a fired injection that lie outside the failing step: kills and
+/// partitions. Re-arms the injection if the process to kill isn't running.
 pub fn apply_injection(world: &mut World, sprung: FiredInjection) {
     let FiredInjection { injection, node, peer } = sprung;
     let is_up = |id: u64| world.nodes.get(&id).is_some_and(|node| node.up);
     let fault = match injection.action {
         // The migration step handles these actions itself.
-        FaultAction::Fail | FaultAction::Pause => return world.fabric.injector.counts.count(injection),
+        FaultAction::Fail | FaultAction::Pause => {
+            return world.fabric.injector.counts.count(injection);
+        }
         FaultAction::Kill => Some(Fault::KillAgent(node)),
         FaultAction::KillPeer => Some(Fault::KillAgent(peer)).filter(|_| is_up(peer)),
         FaultAction::KillLeader => leader(world).map(Fault::KillScheduler),
@@ -197,7 +209,8 @@ fn draw(world: &mut World) -> Fault {
     let node = rng.range(1..nodes + 1);
     let scheduler = rng.range(1..4);
     let host = if rng.chance(500) { Host::Node(node) } else { Host::Scheduler(scheduler) };
-    let other = if rng.chance(500) { Host::Node(nodes + 1 - node) } else { Host::Scheduler(4 - scheduler) };
+    let other =
+        if rng.chance(500) { Host::Node(nodes + 1 - node) } else { Host::Scheduler(4 - scheduler) };
     match rng.range(0..100) {
         0..=24 => Fault::Heal,
         25..=29 => Fault::RetireScheduler(scheduler),
@@ -240,8 +253,9 @@ pub fn scenario(rng: &mut SimRng, nodes: u64, loss_ms: u64) -> Vec<(u64, Fault)>
         ],
         // The schedulers' wall clocks jump back and forth.
         4 => {
-            let set =
-                |(ms, number): (i64, u64)| (begin_ms + 7_000 * number, Fault::SetClock(number % 3 + 1, ms));
+            let set = |(ms, number): (i64, u64)| {
+                (begin_ms + 7_000 * number, Fault::SetClock(number % 3 + 1, ms))
+            };
             [-3_600_000, -60_000, -900_000, 600_000, -600_000, 900_000]
                 .into_iter()
                 .zip(0..)
@@ -249,9 +263,9 @@ pub fn scenario(rng: &mut SimRng, nodes: u64, loss_ms: u64) -> Vec<(u64, Fault)>
                 .collect()
         }
         // Agents act on assignments they can't persist, so restarted agents have stale ones.
-        5 => {
-            (1..=nodes).map(|node| (begin_ms / 2, Fault::FillDisk(node, rng.range(5_000..40_000)))).collect()
-        }
+        5 => (1..=nodes)
+            .map(|node| (begin_ms / 2, Fault::FillDisk(node, rng.range(5_000..40_000))))
+            .collect(),
         // A node is powered off and deleted.
         6 => vec![(begin_ms, Fault::PowerOff(node))],
         _ => Vec::new(),
@@ -362,8 +376,9 @@ fn cut(fabric: &mut Fabric, one: Host, other: Host) {
 }
 
 fn depose(world: &mut World, node: u64, ms: u64) {
-    let leads =
-        |scheduler: &&mut Scheduler| scheduler.replica.as_ref().is_some_and(RaftReplica::is_active_leader);
+    let leads = |scheduler: &&mut Scheduler| {
+        scheduler.replica.as_ref().is_some_and(RaftReplica::is_active_leader)
+    };
     let Some(leader) = world.schedulers.values_mut().find(leads) else { return };
     let others = (1..4).filter(|other| *other != leader.id);
     for other in others {

@@ -1,8 +1,10 @@
 //! The user's reads and writes of the counter, checked for linearizability as a register.
 
-use crate::check::InvariantViolation;
-use porcupine_rs::{Model, Operation, check_operations};
 use std::collections::BTreeMap;
+
+use porcupine_rs::{Model, Operation, check_operations};
+
+use crate::check::InvariantViolation;
 
 /// Calls and returns, numbered in the order in which the user saw them.
 #[derive(Debug, Default)]
@@ -23,7 +25,8 @@ enum Register {
 }
 
 impl History {
-    /// Records the first attempt to write a value. Until it is acknowledged, it may take effect at any time.
+    /// Records the first attempt to write a value. Until it is acknowledged, it may take effect at
+    /// any time.
     pub fn start_write(&mut self, value: u64) {
         let now = self.tick();
         self.writes.entry(value).or_insert((now, i64::MAX));
@@ -91,7 +94,9 @@ mod tests {
 
     #[test]
     fn reads_during_a_write_must_not_go_back() {
-        for (values, expected) in [([0, 1], Ok(())), ([1, 0], Err(InvariantViolation::NotLinearizable))] {
+        for (values, expected) in
+            [([0, 1], Ok(())), ([1, 0], Err(InvariantViolation::NotLinearizable))]
+        {
             let mut history = History::default();
             history.start_write(1);
             for (request, value) in (0..).zip(values) {

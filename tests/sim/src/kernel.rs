@@ -1,8 +1,9 @@
-//! A node's simulated kernel. Containers increment a counter while they run, and their shims freeze them when
-//! the lease expires.
+//! A node's simulated kernel. Containers increment a counter while they run, and their shims freeze
+//! them when the lease expires.
+
+use std::collections::BTreeMap;
 
 use dray_model::ids::{InstanceId, MigrationId};
-use std::collections::BTreeMap;
 
 /// All containers on one node.
 #[derive(Debug, Default)]
@@ -19,13 +20,14 @@ pub type Memory = [u64; PAGES];
 /// A simulated container and its shim.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Container {
-    /// Identifies one execution of a task. A migration preserves the ID; a restart or checkpoint restore gets
-    /// a new one.
+    /// Identifies one execution of a task. A migration preserves the ID; a restart or checkpoint
+    /// restore gets a new one.
     pub execution_id: u64,
     /// The execution's progress, in milliseconds of run time.
     pub counter: u64,
     pub memory: Memory,
-    /// Bitmask of pages that post-copy hasn't fetched yet. A write to such a page blocks until it arrives.
+    /// Bitmask of pages that post-copy hasn't fetched yet. A write to such a page blocks until it
+    /// arrives.
     pub missing: u16,
     /// Whether a missing page has arrived since the checker last verified the memory.
     pub fetched: bool,
@@ -36,8 +38,8 @@ pub struct Container {
     pub state: ContainerState,
     /// The migration that most recently froze the container.
     pub frozen_for: Option<MigrationId>,
-    /// Lease expiry on the node's local clock, when the shim freezes the container. `None` means no lease is
-    /// needed.
+    /// Lease expiry on the node's local clock, when the shim freezes the container. `None` means no
+    /// lease is needed.
     pub lease_ms: Option<u64>,
 }
 
@@ -72,11 +74,15 @@ impl Container {
         }
     }
 
-    /// Advances the counter to `count`, writing memory on the way. Most executions have a few hot pages and
-    /// touch the rest occasionally; one in six dirties all pages faster than they can be sent.
+    /// Advances the counter to `count`, writing memory on the way. Most executions have a few hot
+    /// pages and touch the rest occasionally; one in six dirties all pages faster than they can be
+    /// sent.
     fn run_to(&mut self, count: u64) {
-        let (hot, every) =
-            if self.execution_id % 6 == 5 { (PAGES as u64, 1) } else { (1 + self.execution_id % 4, 8) };
+        let (hot, every) = if self.execution_id % 6 == 5 {
+            (PAGES as u64, 1)
+        } else {
+            (1 + self.execution_id % 4, 8)
+        };
         for now in self.counter + 1..=count {
             let page = if now % 64 == 0 { now / 64 % PAGES as u64 } else { now / every % hot };
             let page = usize::try_from(page).unwrap_or(0);
@@ -93,8 +99,8 @@ impl Container {
         life % 12 == other % 12
     }
 
-    /// Lowers the CPU quota. Only the first call saves the old quota, because later calls would see a
-    /// throttled one.
+    /// Lowers the CPU quota. Only the first call saves the old quota, because later calls would see
+    /// a throttled one.
     pub fn throttle(&mut self, permille: u64) {
         self.saved_quota.get_or_insert(self.quota_permille);
         self.quota_permille = permille;
@@ -122,8 +128,8 @@ impl Container {
         self.state == ContainerState::Running && self.lease_ms.is_none_or(|end| local_ms < end)
     }
 
-    /// Runs the container from `from_ms` to `to_ms`. Returns its previous counter value, or `None` if it
-    /// didn't run.
+    /// Runs the container from `from_ms` to `to_ms`. Returns its previous counter value, or `None`
+    /// if it didn't run.
     pub fn advance(&mut self, from_ms: u64, to_ms: u64) -> Option<u64> {
         let end = self.lease_ms.map_or(to_ms, |end| end.min(to_ms));
         let ran = end.saturating_sub(from_ms);

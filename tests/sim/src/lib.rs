@@ -1,15 +1,15 @@
-//! Deterministic simulation of a whole cluster in one thread under virtual time: three schedulers, some
-//! nodes, a user, and injected faults.
+//! Deterministic simulation of a whole cluster in one thread under virtual time: three schedulers,
+//! some nodes, a user, and injected faults.
 //!
-//! The production decision logic runs unmodified: the Raft replica, planner, liveness tracker and assignments
-//! of `dray-scheduler-core`, and the reconciliation, observation and reporting of `dray-agent-core`. This crate
-//! simulates everything around them: hosts ([`scheduler`], [`node`]) that follow the contracts documented in
-//! those crates, a network ([`fabric`]) that drops, delays, reorders and partitions, disks that lose unsynced
-//! writes, clocks that drift and jump, and a kernel ([`kernel`]) whose containers increment a counter while
-//! they run.
+//! The production decision logic runs unmodified: the Raft replica, planner, liveness tracker and
+//! assignments of `dray-scheduler-core`, and the reconciliation, observation and reporting of
+//! `dray-agent-core`. This crate simulates everything around them: hosts ([`scheduler`], [`node`])
+//! that follow the contracts documented in those crates, a network ([`fabric`]) that drops, delays,
+//! reorders and partitions, disks that lose unsynced writes, clocks that drift and jump, and a
+//! kernel ([`kernel`]) whose containers increment a counter while they run.
 //!
-//! After **every** event, [`check`] verifies the cluster's invariants. A run is fully determined by its seed,
-//! which a failure prints.
+//! After **every** event, [`check`] verifies the cluster's invariants. A run is fully determined by
+//! its seed, which a failure prints.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::wildcard_enum_match_arm)]
@@ -34,16 +34,17 @@ pub mod tenants;
 pub mod user;
 pub mod world;
 
-pub use check::InvariantViolation;
-pub use world::{RunStats, World};
-
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+pub use check::InvariantViolation;
+pub use world::{RunStats, World};
 
 /// Runs the simulation for one seed to completion.
 ///
 /// # Errors
-/// Returns the violated invariant with its virtual time and, if `trace` is set, the preceding events.
+/// Returns the violated invariant with its virtual time and, if `trace` is set, the preceding
+/// events.
 pub fn run(seed: u64, trace: bool) -> Result<RunStats, Box<SeedFailure>> {
     let mut world = World::new(seed, trace);
     match world.run() {

@@ -18,7 +18,8 @@ use crate::world::World;
 /// Returns something that the cluster has yet to do.
 pub fn stuck(world: &World) -> Option<String> {
     let Some(state) = world.latest() else { return Some("no scheduler is running".into()) };
-    let is_back = |node: &crate::node::Node| node.up && state.node(&node.name()).is_some_and(Node::is_ready);
+    let is_back =
+        |node: &crate::node::Node| node.up && state.node(&node.name()).is_some_and(Node::is_ready);
     if !world.nodes.values().all(is_back) {
         return Some("a node is down".into());
     }
@@ -34,14 +35,16 @@ pub fn frozen(world: &World) -> Option<String> {
     world.nodes.values().find_map(|node| {
         let now_ms = node.clock.local(world.fabric.now_ms);
         let mut containers = node.kernel.containers.iter();
-        let (id, _) =
-            containers.find(|(_, one)| one.state == ContainerState::Running && !one.runs(now_ms))?;
+        let (id, _) = containers
+            .find(|(_, one)| one.state == ContainerState::Running && !one.runs(now_ms))?;
         Some(format!("{id} is frozen"))
     })
 }
 
 fn unfinished_operation(state: &State) -> Option<String> {
-    if let Some(running) = state.maintenance().filter(|open| open.phase == MaintenancePhase::Running) {
+    if let Some(running) =
+        state.maintenance().filter(|open| open.phase == MaintenancePhase::Running)
+    {
         return Some(format!("the maintenance is at {:?}: {}", running.step, running.message));
     }
     if let Some(workload) =
@@ -71,14 +74,17 @@ fn stuck_task(world: &World, state: &State, task: &Task) -> Option<String> {
         return match free_node {
             // A failed maintenance waits for the user.
             _ if reason.contains("maintenance") => None,
-            Some(node) => Some(format!("{id} would fit on {}, but is pending: {reason}", node.name)),
+            Some(node) => {
+                Some(format!("{id} would fit on {}, but is pending: {reason}", node.name))
+            }
             None => reason.is_empty().then(|| format!("{id} is pending without a reason")),
         };
     }
 
     let node = state.node_of(task)?;
     let machine = &world.nodes[&number_of(&node.name)?];
-    let container = machine.kernel.containers.get(&InstanceId { task: id.clone(), epoch: task.epoch });
+    let container =
+        machine.kernel.containers.get(&InstanceId { task: id.clone(), epoch: task.epoch });
     let runs = container.is_some_and(|one| one.state == ContainerState::Running);
     let is_overcommitted = !state.used(&node.name).fits(node.info.allocatable()) && !node.draining;
     // After several failed migrations in a row, the next attempt can be later than the run's end.
@@ -92,7 +98,8 @@ fn stuck_task(world: &World, state: &State, task: &Task) -> Option<String> {
     } else if !runs && !machine.is_broken {
         Some(format!("{id} doesn't start: {}", task.observed.message))
     } else if is_overcommitted && may_leave && !state.is_daemon_task(task) {
-        free_node.map(|other| format!("{id} overcommits {}, but would fit on {}", node.name, other.name))
+        free_node
+            .map(|other| format!("{id} overcommits {}, but would fit on {}", node.name, other.name))
     } else {
         None
     }
@@ -102,13 +109,18 @@ fn misplaced_replica(state: &State, group: &VolumeGroup<'_>) -> Option<String> {
     group.policy()?;
     let volume = group.first();
     let spec = &state.workload(&volume.id.task.workload)?.spec;
-    if group.replica_node().and_then(|name| state.node(name)).is_some_and(|node| suits(spec, node)) {
+    if group.replica_node().and_then(|name| state.node(name)).is_some_and(|node| suits(spec, node))
+    {
         return None;
     }
 
-    let mut others = state.nodes().values().filter(|node| node.name != volume.node && !node.cordoned);
+    let mut others =
+        state.nodes().values().filter(|node| node.name != volume.node && !node.cordoned);
     let better = others.find(|node| suits(spec, node))?;
-    Some(format!("the replica of {} isn't where its task could start, as on {}", volume.id, better.name))
+    Some(format!(
+        "the replica of {} isn't where its task could start, as on {}",
+        volume.id, better.name
+    ))
 }
 
 fn fits(state: &State, task: &Task, spec: &WorkloadSpec, node: &Node) -> bool {
@@ -116,7 +128,10 @@ fn fits(state: &State, task: &Task, spec: &WorkloadSpec, node: &Node) -> bool {
     let has_sibling = neighbors.any(|other| other.id.workload == task.id.workload);
     let is_avoided = has_sibling && !spec.template.affinity.away_from.is_empty();
 
-    suits(spec, node) && !node.cordoned && !is_avoided && memory_bytes(spec) <= state.free(node).memory_bytes
+    suits(spec, node)
+        && !node.cordoned
+        && !is_avoided
+        && memory_bytes(spec) <= state.free(node).memory_bytes
 }
 
 fn suits(spec: &WorkloadSpec, node: &Node) -> bool {

@@ -1,6 +1,9 @@
-//! A fault-free cluster model for testing the load balancer. It uses the production state machine, metrics
-//! and planner, with nodes that share their CPUs in proportion to task demand. The planner sees only actual
-//! usage, not demand. Migrations are instantaneous.
+//! A fault-free cluster model for testing the load balancer. It uses the production state machine,
+//! metrics and planner, with nodes that share their CPUs in proportion to task demand. The planner
+//! sees only actual usage, not demand. Migrations are instantaneous.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use dray_model::assignment::{MigrationReport, TaskReport};
 use dray_model::migration::{DirtyTracking, Milestone, Side};
@@ -8,15 +11,15 @@ use dray_model::node::{Capabilities, NodeInfo};
 use dray_model::placement::CountedResources;
 use dray_model::resources::ResourceAmounts;
 use dray_model::usage::{NodeUsage, TaskUsage, UsageHistories, UsageHistory, millis};
-use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, TaskId, TaskPhase, WorkloadName};
+use dray_model::{
+    DesiredState, Migration, MigrationPhase, NodeName, TaskId, TaskPhase, WorkloadName,
+};
 use dray_scheduler_core::balance::Balancer;
 use dray_scheduler_core::command::{ImportedImage, NodeReport};
 use dray_scheduler_core::load::{ClusterLoad, Metrics};
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::{Command, Op, Refusal, Reply, State, apply, plan};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
 
 /// A task's resource demand: CPU cores and bytes of memory.
 pub type TaskDemand = (f32, u64);
@@ -91,7 +94,8 @@ impl ClusterModel {
         }
     }
 
-    /// Adds a service with the given resource `requests`. `template` supplies additional template fields.
+    /// Adds a service with the given resource `requests`. `template` supplies additional template
+    /// fields.
     pub fn add_workload(
         &mut self,
         index: usize,
@@ -102,17 +106,24 @@ impl ClusterModel {
         let name: WorkloadName = format!("w{index:05}").parse().expect("a valid name");
         template["containers"] =
             json!([{"name": "main", "image": "app:1", "resources": {"requests": requests}}]);
-        let spec =
-            serde_json::from_value(json!({"kind": "service", "replicas": replicas, "template": template}));
+        let spec = serde_json::from_value(
+            json!({"kind": "service", "replicas": replicas, "template": template}),
+        );
         let spec = Box::new(spec.expect("a valid spec"));
-        self.apply(Op::ApplyWorkload { name: name.clone(), labels: BTreeMap::new(), spec }).map(|_| name)
+        self.apply(Op::ApplyWorkload { name: name.clone(), labels: BTreeMap::new(), spec })
+            .map(|_| name)
     }
 
     /// Creates a task and starts it on the given node.
     ///
     /// # Errors
     /// Fails if the node can't accept the task, which then stays pending.
-    pub fn place(&mut self, workload: &WorkloadName, slot: u32, node: usize) -> Result<(), Refusal> {
+    pub fn place(
+        &mut self,
+        workload: &WorkloadName,
+        slot: u32,
+        node: usize,
+    ) -> Result<(), Refusal> {
         let task = TaskId { workload: workload.clone(), slot };
         self.must(Op::CreateTask { workload: workload.clone(), slot });
         self.apply(Op::Place { task: task.clone(), node: node_name(node) })?;
@@ -138,12 +149,22 @@ impl ClusterModel {
 
     fn report_desired_phase(&mut self, id: &TaskId) {
         let task = self.state.task(id).expect("the task exists");
-        let phase = if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+        let phase =
+            if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
         let report = TaskReport::new(id.clone(), task.epoch, phase, self.now_ms);
-        self.report(&task.node.clone().expect("the task is placed on a node"), vec![report], Vec::new());
+        self.report(
+            &task.node.clone().expect("the task is placed on a node"),
+            vec![report],
+            Vec::new(),
+        );
     }
 
-    fn report(&mut self, node: &NodeName, tasks: Vec<TaskReport>, migrations: Vec<MigrationReport>) {
+    fn report(
+        &mut self,
+        node: &NodeName,
+        tasks: Vec<TaskReport>,
+        migrations: Vec<MigrationReport>,
+    ) {
         self.must(Op::Report(NodeReport {
             node: node.clone(),
             session: self.state.session(node).unwrap_or(0),
@@ -159,13 +180,17 @@ impl ClusterModel {
         }));
     }
 
-    /// Advances time by `ms`, then has all nodes report usage. Returns each node's total CPU demand in cores.
+    /// Advances time by `ms`, then has all nodes report usage. Returns each node's total CPU demand
+    /// in cores.
     pub fn run_for(&mut self, ms: u64, wants: impl Fn(&TaskId) -> TaskDemand) -> Vec<f32> {
         let first = UsageHistory::from_slots(&[], 0, 0, self.now_ms);
         self.now_ms += ms;
         let measure = |node: &dray_model::Node| {
-            let all: Vec<_> =
-                self.state.tasks_on(&node.name).map(|task| (task.id.clone(), wants(&task.id))).collect();
+            let all: Vec<_> = self
+                .state
+                .tasks_on(&node.name)
+                .map(|task| (task.id.clone(), wants(&task.id)))
+                .collect();
             let wanted: f32 = all.iter().map(|(_, (cores, _))| cores).sum();
             let overload = (wanted * 1000.0 / node.info.capacity.cpu_millis as f32).max(1.0);
             let usage = |(cores, bytes): TaskDemand| TaskUsage {
@@ -203,7 +228,9 @@ impl ClusterModel {
         let mut done = Vec::new();
         for op in self.balancer.round(&self.state, &loads, self.now_ms) {
             let planned = if let Op::Rebalance { chosen, .. } = &op { chosen.len() } else { 0 };
-            if let Reply::Migrations { ids } = self.apply(op).expect("the balancer's command is accepted") {
+            if let Reply::Migrations { ids } =
+                self.apply(op).expect("the balancer's command is accepted")
+            {
                 assert_eq!(ids.len(), planned, "the state machine rejected a planned migration");
                 done.extend(ids.iter().filter_map(|id| self.state.migration(*id).cloned()));
             }
@@ -250,7 +277,8 @@ pub struct DayTrace {
 /// The result of replaying a [`DayTrace`] against the balancer.
 #[derive(Debug, Clone, Default)]
 pub struct Replay {
-    /// For each step after the first: each node's CPU demand in cores, and the number of nodes with tasks.
+    /// For each step after the first: each node's CPU demand in cores, and the number of nodes with
+    /// tasks.
     pub steps: Vec<(Vec<f32>, usize)>,
     /// The migrations performed, each with the index of its step.
     pub migrations: Vec<(usize, Migration)>,
@@ -260,8 +288,8 @@ pub struct Replay {
 pub const STEP_MS: u64 = 300_000;
 
 impl DayTrace {
-    /// Replays the trace, balancing after each step. The resulting placement must then serve the next step's
-    /// demand.
+    /// Replays the trace, balancing after each step. The resulting placement must then serve the
+    /// next step's demand.
     pub fn replay(&self, mode: dray_model::balancer::BalancerMode) -> Replay {
         let mut model = ClusterModel::default();
         let mut replay = Replay::default();
@@ -270,25 +298,33 @@ impl DayTrace {
         }
         model.must(Op::ConfigureBalancer { mode: Some(mode), eagerness: None, quiet_hours: None });
         for (index, node) in self.start.iter().enumerate() {
-            let name = model.add_workload(index, 1, &json!({}), json!({})).expect("a valid workload");
+            let name =
+                model.add_workload(index, 1, &json!({}), json!({})).expect("a valid workload");
             model.place(&name, 0, *node).expect("a task without requests fits");
         }
         let steps = self.demand.first().map_or(0, Vec::len);
         for step in 0..steps {
-            let wanted = model.run_for(STEP_MS, |task| self.demand[index_of(task.workload.as_str())][step]);
-            let in_use =
-                model.state.nodes().keys().filter(|node| !model.state.usage(node).tasks.is_empty()).count();
+            let wanted =
+                model.run_for(STEP_MS, |task| self.demand[index_of(task.workload.as_str())][step]);
+            let in_use = model
+                .state
+                .nodes()
+                .keys()
+                .filter(|node| !model.state.usage(node).tasks.is_empty())
+                .count();
             replay.steps.extend((step > 0).then_some((wanted, in_use)));
             if step + 1 < steps {
-                replay.migrations.extend(model.balance().into_iter().map(|migration| (step, migration)));
+                replay
+                    .migrations
+                    .extend(model.balance().into_iter().map(|migration| (step, migration)));
             }
         }
         replay
     }
 }
 
-/// Reimplements `numpy.random.default_rng(1)` (PCG64), so that replays start from the same placement as the
-/// reference model.
+/// Reimplements `numpy.random.default_rng(1)` (PCG64), so that replays start from the same
+/// placement as the reference model.
 #[derive(Debug)]
 pub struct NumpyRng(u128);
 
@@ -302,8 +338,10 @@ impl Default for NumpyRng {
 impl NumpyRng {
     fn next(&mut self) -> u64 {
         const MULTIPLIER: u128 = 0x2360_ED05_1FC6_5DA4_4385_DF64_9FCC_F645;
-        self.0 =
-            self.0.wrapping_mul(MULTIPLIER).wrapping_add(194_290_289_479_364_712_180_083_596_243_593_368_443);
+        self.0 = self
+            .0
+            .wrapping_mul(MULTIPLIER)
+            .wrapping_add(194_290_289_479_364_712_180_083_596_243_593_368_443);
         ((self.0 >> 64) as u64 ^ self.0 as u64).rotate_right((self.0 >> 122) as u32)
     }
 
@@ -314,14 +352,18 @@ impl NumpyRng {
 
     /// Returns a random permutation of `0..count`.
     pub fn permutation(mut self, count: usize) -> Vec<usize> {
-        let mut words =
-            std::iter::repeat_with(|| self.next()).flat_map(|word| [word as u32, (word >> 32) as u32]);
+        let mut words = std::iter::repeat_with(|| self.next())
+            .flat_map(|word| [word as u32, (word >> 32) as u32]);
         let mut all: Vec<usize> = (0..count).collect();
         for at in (1..count).rev() {
             let mask = (at + 1).next_power_of_two() - 1;
             all.swap(
                 at,
-                words.by_ref().map(|word| word as usize & mask).find(|other| *other <= at).unwrap_or(at),
+                words
+                    .by_ref()
+                    .map(|word| word as usize & mask)
+                    .find(|other| *other <= at)
+                    .unwrap_or(at),
             );
         }
         all

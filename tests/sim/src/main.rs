@@ -2,14 +2,16 @@
 
 #![forbid(unsafe_code)]
 
-use dray_sim::failpoints::Injection;
-use dray_sim::{Sweep, sweep};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use dray_sim::failpoints::Injection;
+use dray_sim::{Sweep, sweep};
+
 const USAGE: &str = "usage: dray-sim [--seeds N] [--first SEED] [--trace]";
 
-/// With at least this many seeds, every fault action must have been injected at every migration failpoint.
+/// With at least this many seeds, every fault action must have been injected at every migration
+/// failpoint.
 const FULL_COVERAGE_SEEDS: u64 = 10_000;
 
 fn main() -> ExitCode {

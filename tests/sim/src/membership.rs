@@ -1,12 +1,14 @@
-//! A simulated operator who makes each of the three scheduler machines a member, and replaces the members that are
-//! to retire. Several may retire at once, so the cluster has from one to three voters.
+//! A simulated operator who makes each of the three scheduler machines a member, and replaces the
+//! members that are to retire. Several may retire at once, so the cluster has from one to three
+//! voters.
+
+use dray_scheduler_core::membership::MembershipChange;
+use dray_scheduler_core::{RaftReplica, State};
 
 use crate::check::InvariantViolation;
 use crate::fabric::Host;
 use crate::scheduler::{Scheduler, machine_of};
 use crate::world::World;
-use dray_scheduler_core::membership::MembershipChange;
-use dray_scheduler_core::{RaftReplica, State};
 
 /// Takes the next step for each machine. Every step may be lost or refused, and is then repeated.
 pub fn step(world: &mut World) -> Result<(), InvariantViolation> {
@@ -17,7 +19,8 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
     let own = &world.schedulers[&machine];
     let id = own.member_id;
     let others = world.schedulers.values().filter(|other| other.id != machine);
-    let is_removed = others.filter_map(durable_state).any(|state| state.members().removed().contains(&id));
+    let is_removed =
+        others.filter_map(durable_state).any(|state| state.members().removed().contains(&id));
     if is_removed {
         // The removed scheduler runs on for a while.
         if world.fabric.rng.chance(100) {
@@ -47,15 +50,20 @@ fn step_machine(world: &mut World, machine: u64) -> Result<(), InvariantViolatio
         // A refused change would keep the others waiting.
         (Some(member), _) if member.is_voter && voters == 1 => return Ok(()),
         (Some(_), nonce) if own.is_retiring || nonce.is_some() => {
-            let members =
-                durable_state(leader).into_iter().flat_map(|state| state.members().current().keys());
-            let unavailable = members.copied().filter(|id| !is_available(world, leader.id, *id)).collect();
+            let members = durable_state(leader)
+                .into_iter()
+                .flat_map(|state| state.members().current().keys());
+            let unavailable =
+                members.copied().filter(|id| !is_available(world, leader.id, *id)).collect();
             MembershipChange::Remove { id, unavailable }
         }
         (Some(_) | None, _) => return Ok(()),
     };
     let leader = leader.id;
-    world.schedulers.entry(leader).and_modify(|leader| leader.change_membership(change, &mut world.fabric));
+    world
+        .schedulers
+        .entry(leader)
+        .and_modify(|leader| leader.change_membership(change, &mut world.fabric));
     Ok(())
 }
 

@@ -1,9 +1,9 @@
-//! A simulated node: a kernel, a persisted assignment that survives crashes, and an agent whose memory
-//! doesn't.
+//! A simulated node: a kernel, a persisted assignment that survives crashes, and an agent whose
+//! memory doesn't.
 //!
-//! This module hosts `dray-agent-core` and follows its contract. An accepted assignment is persisted first. Only
-//! restarts begin before a session has delivered a full assignment. A lease is renewed by an acknowledged
-//! heartbeat, or by the agent if the cluster has no leader.
+//! This module hosts `dray-agent-core` and follows its contract. An accepted assignment is
+//! persisted first. Only restarts begin before a session has delivered a full assignment. A lease
+//! is renewed by an acknowledged heartbeat, or by the agent if the cluster has no leader.
 
 mod capture;
 mod checkpoint_files;
@@ -17,13 +17,17 @@ mod session;
 mod steps;
 mod work;
 
-use crate::fabric::{Fabric, Host, Packet, SimEvent};
-use crate::kernel::{Container, ContainerState, Kernel};
-use crate::user::JOB;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+
+pub use checkpoint_files::SavedCheckpoint;
+pub use disk::{SnapshotPart, VolumeContents};
 use dray_agent_core::fence::{NodeLease, PeerSilence};
 use dray_agent_core::observed::LocalMigration;
 use dray_agent_core::reconcile::{mark_started, reconcile_restarts};
-use dray_agent_core::{Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile};
+use dray_agent_core::{
+    Instance, InstanceEvent, InstanceStage, ObservedState, StatusReports, reconcile,
+};
 use dray_model::assignment::{
     Assignment, AssignmentDiff, CheckpointReport, MigrationReport, ReplicaReport, TaskReport,
 };
@@ -36,15 +40,14 @@ use dray_model::task::Exit;
 use dray_model::{LogPosition, VolumeDir};
 use dray_scheduler_core::state::HeldNode;
 use lease::LeaderQuery;
-use session::Session;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
-use work::Job;
-
-pub use checkpoint_files::SavedCheckpoint;
-pub use disk::{SnapshotPart, VolumeContents};
 pub use receive::FrozenTask;
 pub use send::TransferRound;
+use session::Session;
+use work::Job;
+
+use crate::fabric::{Fabric, Host, Packet, SimEvent};
+use crate::kernel::{Container, ContainerState, Kernel};
+use crate::user::JOB;
 
 /// A monotonic clock that is never stepped, but drifts relative to virtual time.
 #[derive(Debug, Clone, Copy)]
@@ -272,13 +275,15 @@ impl Node {
         fabric.after(ms, SimEvent::Node(self.id, self.process, timer));
     }
 
-    /// Starts the agent: loads the persisted assignment, adopts existing containers, and starts its timers.
+    /// Starts the agent: loads the persisted assignment, adopts existing containers, and starts its
+    /// timers.
     fn start(&mut self, fabric: &mut Fabric) {
         fabric.note(|| format!("node-{} agent starts", self.id));
         self.up = true;
         self.kernel.containers.values_mut().for_each(Container::unthrottle);
         if self.lease.renewed_ms.is_none() || self.assignment != self.persisted_assignment {
-            self.lease = NodeLease { heard_ms: self.clock.local(fabric.now_ms), ..NodeLease::default() };
+            self.lease =
+                NodeLease { heard_ms: self.clock.local(fabric.now_ms), ..NodeLease::default() };
         }
         self.assignment = self.persisted_assignment.clone();
         self.agent = Agent { observed: self.adopt(fabric.now_ms), ..Agent::default() };
@@ -380,7 +385,9 @@ impl Node {
             (Host::Scheduler(_), Packet::Down(session, message)) => {
                 self.receive(session, *message, fabric);
             }
-            (Host::Node(peer), Packet::Peer(message)) => self.on_peer_message(peer, *message, fabric),
+            (Host::Node(peer), Packet::Peer(message)) => {
+                self.on_peer_message(peer, *message, fabric)
+            }
             (Host::Scheduler(_) | Host::Node(_) | Host::User, _) => {}
         }
     }
@@ -402,8 +409,12 @@ impl Node {
                 }
             }
             PeerMessage::Pages(round) => self.on_round(from, round, None, fabric),
-            PeerMessage::Checkpoint { round, frozen } => self.on_round(from, round, Some(frozen), fabric),
-            PeerMessage::PageRequest { migration, pages } => self.serve_pages(from, migration, pages, fabric),
+            PeerMessage::Checkpoint { round, frozen } => {
+                self.on_round(from, round, Some(frozen), fabric)
+            }
+            PeerMessage::PageRequest { migration, pages } => {
+                self.serve_pages(from, migration, pages, fabric)
+            }
             PeerMessage::PageResponse { migration, pages } => self.fill(migration, pages, fabric),
             PeerMessage::FileRequest { name } => self.serve_file(from, name, fabric),
             PeerMessage::File { name, saved } => self.store_file(name, saved, fabric),
@@ -444,7 +455,9 @@ impl Node {
             let decide = if self.agent.is_current { reconcile } else { reconcile_restarts };
             let todo = decide(&self.assignment, &self.agent.observed, fabric.now_ms);
             for (id, action) in todo.actions {
-                fabric.note(|| format!("node-{} {id}: starts action {}", self.id, work::name(&action)));
+                fabric.note(|| {
+                    format!("node-{} {id}: starts action {}", self.id, work::name(&action))
+                });
                 mark_started(&mut self.agent.observed, &id, &action, fabric.now_ms);
                 self.start_action(&id, action, fabric);
             }
@@ -460,13 +473,19 @@ impl Node {
     /// Returns an instance that is still CPU-throttled although it isn't being migrated, if any.
     pub fn needlessly_throttled(&self) -> Option<&InstanceId> {
         let runs = |id: &InstanceId| {
-            self.agent.observed.instances.get(id).is_some_and(|have| have.stage == InstanceStage::Running)
+            self.agent
+                .observed
+                .instances
+                .get(id)
+                .is_some_and(|have| have.stage == InstanceStage::Running)
         };
-        let mut slow = self.kernel.containers.iter().filter(|(_, container)| container.quota_permille < 1000);
+        let mut slow =
+            self.kernel.containers.iter().filter(|(_, container)| container.quota_permille < 1000);
         slow.find(|(id, _)| self.up && runs(id)).map(|(id, _)| id)
     }
 
-    /// Rebuilds the observed state from the containers that a previous agent process left. Changes nothing.
+    /// Rebuilds the observed state from the containers that a previous agent process left. Changes
+    /// nothing.
     fn adopt(&self, now_ms: u64) -> ObservedState {
         let instances = self.kernel.containers.iter().map(|(id, container)| {
             let (stage, side, failure) = match container.state {
@@ -480,7 +499,8 @@ impl Node {
             };
             let mut instance = Instance::new(stage, now_ms);
             instance.last_exit = (stage == InstanceStage::Exited).then(|| exit(id, now_ms));
-            instance.has_run = !matches!(container.state, ContainerState::Waiting | ContainerState::Held);
+            instance.has_run =
+                !matches!(container.state, ContainerState::Waiting | ContainerState::Held);
             instance.filling = container.missing != 0 && container.state != ContainerState::Exited;
             instance.migration = side.and_then(|side| self.part(id, side, failure));
             (id.clone(), instance)
@@ -490,8 +510,11 @@ impl Node {
 
     /// Returns an instance's role in a migration, according to the persisted assignment.
     fn part(&self, id: &InstanceId, side: Side, failure: Option<&str>) -> Option<LocalMigration> {
-        let mut mine =
-            self.assignment.migrations.values().filter(|m| m.side == side && m.task.task == id.task);
+        let mut mine = self
+            .assignment
+            .migrations
+            .values()
+            .filter(|m| m.side == side && m.task.task == id.task);
         mine.next().map(|m| LocalMigration {
             migration: m.migration,
             failure: failure.map(Into::into),
@@ -504,8 +527,10 @@ impl Node {
         let network = u32::from(Ipv4Addr::new(10, 77, 0, 0));
         let underlay_ip = Ipv4Addr::from(network + u32::try_from(self.id).unwrap_or_default());
         // One node in four has no dirty page tracking, and falls back to stop-and-copy.
-        let dirty_tracking =
-            (!self.id.is_multiple_of(4)).then_some(DirtyTracking::WriteProtect).into_iter().collect();
+        let dirty_tracking = (!self.id.is_multiple_of(4))
+            .then_some(DirtyTracking::WriteProtect)
+            .into_iter()
+            .collect();
         // One in three isn't on the network of the floating IPs.
         let lan = if self.id % 3 == 2 { None } else { "10.78.0.1/16".parse().ok() };
         NodeInfo {

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use dray_model::maintenance::{MaintenancePhase, MaintenanceSpec};
 use dray_scheduler_core::command::{MaintenanceChange, Op};
-use dray_scheduler_core::maintenance::{self, AgentAnswer, AgentQuestion, MaintenanceAction, Observation};
+use dray_scheduler_core::maintenance::{
+    self, AgentAnswer, AgentQuestion, MaintenanceAction, Observation,
+};
+pub(crate) use manifests::DAEMON;
 
 use crate::check::InvariantViolation;
 use crate::disaster::request;
@@ -17,7 +20,6 @@ use crate::liveness;
 use crate::node::{name, number_of};
 use crate::user::workload;
 use crate::world::World;
-pub(crate) use manifests::DAEMON;
 
 const STEP_MS: u64 = 500;
 const OPERATIONS: u32 = 8;
@@ -84,7 +86,8 @@ fn start_maintenance(world: &mut World) -> Op {
         allow_outage: true,
         allow_stop: world.fabric.rng.chance(500),
     };
-    let nodes = world.latest().map(|state| maintenance::order(state, state.nodes().values().take(4)));
+    let nodes =
+        world.latest().map(|state| maintenance::order(state, state.nodes().values().take(4)));
     Op::Maintain(MaintenanceChange::Start { spec, nodes: nodes.unwrap_or_default() })
 }
 
@@ -98,9 +101,9 @@ fn upgrade(world: &mut World) -> Result<(), InvariantViolation> {
 
     match world.nodes.values().filter(|node| node.is_broken).count() {
         0 | 1 => Ok(()),
-        broken => {
-            Err(InvariantViolation::NotConverged { what: format!("a maintenance broke {broken} machines") })
-        }
+        broken => Err(InvariantViolation::NotConverged {
+            what: format!("a maintenance broke {broken} machines"),
+        }),
     }
 }
 
@@ -118,15 +121,20 @@ fn lose_leader(world: &mut World) -> Result<(), InvariantViolation> {
     world.run_until(start_ms + 12_000)?;
 
     let node = world.fabric.rng.range(1..world.nodes.len() as u64 + 1);
-    let fault =
-        if world.fabric.rng.chance(500) { Fault::KillAgent(node) } else { Fault::Isolate(Host::Node(node)) };
+    let fault = if world.fabric.rng.chance(500) {
+        Fault::KillAgent(node)
+    } else {
+        Fault::Isolate(Host::Node(node))
+    };
     inject(world, fault);
     world.run_until(start_ms + 18_000)?;
     inject(world, Fault::Heal);
     world.run_until(start_ms + OUTAGE_MS - 1_000)?;
 
     match liveness::frozen(world) {
-        Some(what) => Err(InvariantViolation::NotConverged { what: format!("without a leader, {what}") }),
+        Some(what) => {
+            Err(InvariantViolation::NotConverged { what: format!("without a leader, {what}") })
+        }
         None => Ok(()),
     }
 }
@@ -159,7 +167,8 @@ fn drive_maintenance(world: &mut World) -> Option<MaintenanceAction> {
     let running = state.maintenance().filter(|open| open.phase == MaintenancePhase::Running)?;
     let node = world.nodes.get_mut(&number_of(running.current()?)?)?;
 
-    let mut seen = Observation { healthy: state.members().voters().collect(), ..Observation::default() };
+    let mut seen =
+        Observation { healthy: state.members().voters().collect(), ..Observation::default() };
     let question = if node.up { maintenance::question(&state, running, &seen) } else { None };
     match question {
         Some(AgentQuestion::Connections) => seen.answer = Some(AgentAnswer::Done),

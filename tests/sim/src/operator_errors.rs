@@ -1,16 +1,18 @@
-//! Operator errors on the control plane. Once the cluster has converged, a simulated operator wipes scheduler
-//! disks, restores stale backups and bootstraps again, in any order. No container may stop,
-//! and no task may run twice. Finally the operator restores the newest data, as `docs/recovery.md` describes,
-//! and the cluster must converge with the same containers.
+//! Operator errors on the control plane. Once the cluster has converged, a simulated operator wipes
+//! scheduler disks, restores stale backups and bootstraps again, in any order. No container may
+//! stop, and no task may run twice. Finally the operator restores the newest data, as
+//! `docs/recovery.md` describes, and the cluster must converge with the same containers.
+
+use std::collections::BTreeMap;
+
+use dray_model::InstanceId;
+use dray_scheduler_core::state::ClusterIdentity;
 
 use crate::check::InvariantViolation;
 use crate::kernel::ContainerState;
 use crate::node::Node;
 use crate::scheduler::{Disk, Scheduler};
 use crate::world::World;
-use dray_model::InstanceId;
-use dray_scheduler_core::state::ClusterIdentity;
-use std::collections::BTreeMap;
 
 /// State of the operator error phase: the available backups, and the containers that must survive.
 #[derive(Debug, Default)]
@@ -31,7 +33,8 @@ pub struct OperatorErrors {
 pub struct SafeguardCounts {
     /// Times that a node put the cluster on hold because the leader's log was stale.
     pub holds: u64,
-    /// Times that a scheduler was quarantined because its data, or the leader's, was a stale backup.
+    /// Times that a scheduler was quarantined because its data, or the leader's, was a stale
+    /// backup.
     pub quarantines: u64,
     /// Agent connections rejected by the leader of a different cluster.
     pub foreign_calls: u64,
@@ -61,7 +64,8 @@ enum OperatorError {
 impl OperatorErrors {
     /// Takes a backup of every scheduler.
     pub fn back_up_disks(&mut self, schedulers: &BTreeMap<u64, Scheduler>) {
-        self.backups.push(schedulers.iter().map(|(id, scheduler)| (*id, scheduler.copy_disk())).collect());
+        self.backups
+            .push(schedulers.iter().map(|(id, scheduler)| (*id, scheduler.copy_disk())).collect());
     }
 
     /// Whether the operator error phase has started, that is, [`run`] has been called.
@@ -69,8 +73,8 @@ impl OperatorErrors {
         self.containers.is_some()
     }
 
-    /// Whether losing acknowledged writes is excused: only after a backup restore or a new bootstrap, never
-    /// by wiped disks alone.
+    /// Whether losing acknowledged writes is excused: only after a backup restore or a new
+    /// bootstrap, never by wiped disks alone.
     pub fn may_lose_writes(&self) -> bool {
         self.may_lose_writes
     }
@@ -78,12 +82,18 @@ impl OperatorErrors {
     /// Checks that every container that ran before the operator errors still runs, on any node.
     pub fn check(&self, nodes: &BTreeMap<u64, Node>) -> Result<(), InvariantViolation> {
         for (node, instance, life) in self.containers.iter().flatten() {
-            // A scheduled checkpoint may freeze the container briefly, and the balancer may migrate it.
+            // A scheduled checkpoint may freeze the container briefly, and the balancer may migrate
+            // it.
             let is_alive = |state| {
-                matches!(state, ContainerState::Running | ContainerState::Frozen | ContainerState::Held)
+                matches!(
+                    state,
+                    ContainerState::Running | ContainerState::Frozen | ContainerState::Held
+                )
             };
             let mut containers = nodes.values().flat_map(|node| node.kernel.containers.values());
-            if !containers.any(|container| container.execution_id == *life && is_alive(container.state)) {
+            if !containers
+                .any(|container| container.execution_id == *life && is_alive(container.state))
+            {
                 return Err(InvariantViolation::StoppedByOperatorError {
                     instance: instance.clone(),
                     node: *node,
@@ -96,7 +106,9 @@ impl OperatorErrors {
 
 /// Bootstraps a new cluster on some of the schedulers that have no data.
 fn bootstrap(world: &mut World) -> Result<(), InvariantViolation> {
-    for scheduler in world.schedulers.values_mut().filter(|scheduler| scheduler.empty_nonce().is_some()) {
+    for scheduler in
+        world.schedulers.values_mut().filter(|scheduler| scheduler.empty_nonce().is_some())
+    {
         if world.fabric.rng.chance(400) {
             world.operator_errors.may_lose_writes = true;
             scheduler.bootstrap(&mut world.fabric)?;
@@ -105,11 +117,14 @@ fn bootstrap(world: &mut World) -> Result<(), InvariantViolation> {
     Ok(())
 }
 
-/// Injects a few operator errors, then restores the newest data on all schedulers. Fails on the first
-/// invariant violation.
+/// Injects a few operator errors, then restores the newest data on all schedulers. Fails on the
+/// first invariant violation.
 pub fn run(world: &mut World) -> Result<(), InvariantViolation> {
     let containers = world.nodes.values().flat_map(|node| {
-        node.kernel.containers.iter().map(|(id, container)| (node.id, id.clone(), container.execution_id))
+        node.kernel
+            .containers
+            .iter()
+            .map(|(id, container)| (node.id, id.clone(), container.execution_id))
     });
     world.operator_errors.containers = Some(containers.collect());
     for scheduler in world.schedulers.values_mut() {
@@ -141,14 +156,16 @@ fn run_for(world: &mut World, ms: std::ops::Range<u64>) -> Result<(), InvariantV
 fn keep_newest(world: &mut World) {
     let World { nodes, schedulers, operator_errors, .. } = world;
     let is_complete = |identity: &ClusterIdentity| {
-        let has_all = nodes.values().all(|node| identity.check_contains(node.seen().as_ref()).is_ok());
+        let has_all =
+            nodes.values().all(|node| identity.check_contains(node.seen().as_ref()).is_ok());
         has_all && identity.hold().is_none()
     };
     for scheduler in schedulers.values() {
         let Some(replica) = &scheduler.replica else { continue };
         let identity = replica.state().identity();
         let last = replica.last_entry();
-        let kept = operator_errors.newest_log.as_ref().filter(|(identity, _)| is_complete(identity));
+        let kept =
+            operator_errors.newest_log.as_ref().filter(|(identity, _)| is_complete(identity));
         if is_complete(identity) && kept.is_none_or(|(_, kept)| last >= *kept) {
             operator_errors.newest = scheduler.copy_disk();
             operator_errors.newest_log = Some((identity.clone(), last));
@@ -159,7 +176,8 @@ fn keep_newest(world: &mut World) {
 /// Applies one random kind of operator error to one, two or all three schedulers.
 fn inject_error(world: &mut World) {
     let World { fabric, operator_errors, schedulers, .. } = world;
-    let copy = usize::try_from(fabric.rng.range(0..operator_errors.backups.len() as u64)).unwrap_or(0);
+    let copy =
+        usize::try_from(fabric.rng.range(0..operator_errors.backups.len() as u64)).unwrap_or(0);
     let kinds = [
         OperatorError::Wipe,
         OperatorError::RestoreBackup(copy),
@@ -168,14 +186,20 @@ fn inject_error(world: &mut World) {
     ];
     let accident = fabric.rng.pick(&kinds).unwrap_or(OperatorError::Wipe);
     let affected = if fabric.rng.chance(300) { 0b111 } else { fabric.rng.range(1..8) };
-    for scheduler in schedulers.values_mut().filter(|scheduler| affected >> (scheduler.id - 1) & 1 == 1) {
+    for scheduler in
+        schedulers.values_mut().filter(|scheduler| affected >> (scheduler.id - 1) & 1 == 1)
+    {
         fabric.note(|| format!("operator error on scheduler-{}: {accident:?}", scheduler.id));
         let away_ms = fabric.rng.range(100..3_500);
         match accident {
             OperatorError::Wipe => scheduler.replace_disk(Disk::default(), away_ms, fabric),
             OperatorError::RestoreBackup(copy) => {
                 operator_errors.may_lose_writes = true;
-                scheduler.replace_disk(operator_errors.backups[copy][&scheduler.id].clone(), away_ms, fabric);
+                scheduler.replace_disk(
+                    operator_errors.backups[copy][&scheduler.id].clone(),
+                    away_ms,
+                    fabric,
+                );
             }
             OperatorError::Stop => scheduler.crash(Some(20_000), fabric),
         }

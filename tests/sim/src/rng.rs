@@ -1,8 +1,9 @@
 //! The seeded RNG, which is the simulation's only source of randomness.
 
+use std::ops::Range;
+
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use std::ops::Range;
 
 /// Deterministic random number generator for one simulation run.
 #[derive(Debug)]

@@ -1,33 +1,35 @@
 //! A simulated scheduler: a Raft replica, its disk, the leader loop and the agent sessions.
 //!
-//! This module hosts `dray-scheduler-core` and performs its effects in the required order: messages that may be
-//! sent early, then the disk write, then everything else. All input is queued while a write is in progress.
+//! This module hosts `dray-scheduler-core` and performs its effects in the required order: messages
+//! that may be sent early, then the disk write, then everything else. All input is queued while a
+//! write is in progress.
 
 mod disk;
 mod lead;
 mod operator;
 mod sessions;
 
-pub use disk::Disk;
-pub use operator::machine_of;
+use std::collections::BTreeMap;
 
-use crate::check::InvariantViolation;
-use crate::fabric::{Fabric, Host, Packet, SimEvent};
-use crate::node::{DriftingClock, FromNode};
-use crate::user::{UserRequest, UserResponse};
+pub use disk::Disk;
 use dray_model::assignment::{Assignment, AssignmentDiff};
 use dray_scheduler_core::admission::Admission;
 use dray_scheduler_core::assignment::CheckpointAssignments;
 use dray_scheduler_core::consensus::{
-    Effects, EncodedSnapshot, FatalError, ProposalResponse as Applied, RaftConfig, ReadResponse, StartError,
-    Ticket,
+    Effects, EncodedSnapshot, FatalError, ProposalResponse as Applied, RaftConfig, ReadResponse,
+    StartError, Ticket,
 };
 use dray_scheduler_core::liveness::HeartbeatTiming;
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::{AffectedNodes, Change, ClusterVersion, Command, Op, RaftReplica, State};
 use lead::LeaderState;
+pub use operator::machine_of;
 use sessions::Session;
-use std::collections::BTreeMap;
+
+use crate::check::InvariantViolation;
+use crate::fabric::{Fabric, Host, Packet, SimEvent};
+use crate::node::{DriftingClock, FromNode};
+use crate::user::{UserRequest, UserResponse};
 
 /// Duration of one Raft tick, in milliseconds.
 const TICK_MS: u64 = 100;
@@ -127,12 +129,13 @@ pub struct Scheduler {
     pub wall_offset_ms: i64,
     /// The clock that timestamps commands while this scheduler leads.
     leader_clock: dray_scheduler_core::Clock,
-    /// The highest cluster version that the installed binary supports. A restart may install another binary.
+    /// The highest cluster version that the installed binary supports. A restart may install
+    /// another binary.
     pub supported_version: ClusterVersion,
     /// Whether the operator wants to replace this member.
     pub is_retiring: bool,
-    /// Whether the operator error phase is active. If so, the process may refuse to run while its machine
-    /// stays up.
+    /// Whether the operator error phase is active. If so, the process may refuse to run while its
+    /// machine stays up.
     pub is_tampered_with: bool,
     admission: Admission,
     timing: HeartbeatTiming,
@@ -160,7 +163,12 @@ pub struct Scheduler {
 
 impl Scheduler {
     /// Creates a scheduler whose process hasn't started yet.
-    pub fn new(id: u64, clock: DriftingClock, timing: HeartbeatTiming, planning: PlannerConfig) -> Scheduler {
+    pub fn new(
+        id: u64,
+        clock: DriftingClock,
+        timing: HeartbeatTiming,
+        planning: PlannerConfig,
+    ) -> Scheduler {
         Scheduler {
             id,
             member_id: id,
@@ -228,8 +236,8 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Kills the process and restarts it after `away_ms`, or a random delay. A disk write in progress is
-    /// either completed or lost.
+    /// Kills the process and restarts it after `away_ms`, or a random delay. A disk write in
+    /// progress is either completed or lost.
     pub fn crash(&mut self, away_ms: Option<u64>, fabric: &mut Fabric) {
         fabric.note(|| format!("scheduler-{} is killed", self.id));
         if let Some(effects) = self.writing.take().filter(|_| fabric.rng.chance(500)) {
@@ -256,10 +264,11 @@ impl Scheduler {
         self.after(away_ms.unwrap_or(default_delay_ms), SchedulerTimer::Start, fabric);
     }
 
-    /// Picks the binary version for the next process. An older version is never installed once the cluster
-    /// version has been raised.
+    /// Picks the binary version for the next process. An older version is never installed once the
+    /// cluster version has been raised.
     fn install(&self, fabric: &mut Fabric) -> ClusterVersion {
-        let first = self.state().is_none_or(|state| state.cluster_version() == ClusterVersion::FIRST);
+        let first =
+            self.state().is_none_or(|state| state.cluster_version() == ClusterVersion::FIRST);
         match fabric.rng.range(0..10) {
             _ if self.is_tampered_with => self.supported_version,
             0..=4 => ClusterVersion::TEST_NEXT,
@@ -303,15 +312,16 @@ impl Scheduler {
             SchedulerTimer::Start => {
                 return match self.start(seed, fabric) {
                     Ok(()) => Ok(()),
-                    // The cluster version was raised just as an older binary was installed. That binary
-                    // refuses to start, so upgrade it.
+                    // The cluster version was raised just as an older binary was installed. That
+                    // binary refuses to start, so upgrade it.
                     Err(StartError::Version(_)) => {
                         self.upgrade(fabric);
                         Ok(())
                     }
-                    Err(error) => {
-                        Err(InvariantViolation::SchedulerFailed { id: self.id, why: format!("{error:?}") })
-                    }
+                    Err(error) => Err(InvariantViolation::SchedulerFailed {
+                        id: self.id,
+                        why: format!("{error:?}"),
+                    }),
                 };
             }
             SchedulerTimer::Tick => {
@@ -328,7 +338,9 @@ impl Scheduler {
                     self.run_leader_loop(fabric);
                 }
             }
-            SchedulerTimer::SnapshotWritten => self.waiting.extend(self.drafted.take().map(Input::Snapshot)),
+            SchedulerTimer::SnapshotWritten => {
+                self.waiting.extend(self.drafted.take().map(Input::Snapshot))
+            }
             SchedulerTimer::Resume => self.paused = false,
         }
         self.pump(fabric)
@@ -342,7 +354,9 @@ impl Scheduler {
         fabric: &mut Fabric,
     ) -> Result<(), InvariantViolation> {
         if self.replica.is_none() {
-            if let (Host::Node(node), Packet::Up(session, _), true) = (from, packet, self.is_tampered_with) {
+            if let (Host::Node(node), Packet::Up(session, _), true) =
+                (from, packet, self.is_tampered_with)
+            {
                 self.send_to_agent(session, node, ToNode::Closed, fabric);
             }
             return Ok(());
@@ -362,7 +376,8 @@ impl Scheduler {
         !self.paused && self.writing.is_none() && self.replica.is_some()
     }
 
-    /// Processes queued input and performs its effects, until a disk write starts or nothing is left.
+    /// Processes queued input and performs its effects, until a disk write starts or nothing is
+    /// left.
     fn pump(&mut self, fabric: &mut Fabric) -> Result<(), InvariantViolation> {
         while self.is_free() {
             for input in std::mem::take(&mut self.waiting) {
@@ -382,9 +397,16 @@ impl Scheduler {
         Ok(())
     }
 
-    fn stop_for(&mut self, fatal: &FatalError, fabric: &mut Fabric) -> Result<(), InvariantViolation> {
+    fn stop_for(
+        &mut self,
+        fatal: &FatalError,
+        fabric: &mut Fabric,
+    ) -> Result<(), InvariantViolation> {
         if !(self.is_tampered_with && fatal.needs_quarantine()) {
-            return Err(InvariantViolation::SchedulerFailed { id: self.id, why: format!("{fatal:?}") });
+            return Err(InvariantViolation::SchedulerFailed {
+                id: self.id,
+                why: format!("{fatal:?}"),
+            });
         }
         fabric.note(|| format!("scheduler-{} is quarantined: {fatal}", self.id));
         fabric.safeguards.quarantines += 1;
@@ -401,7 +423,9 @@ impl Scheduler {
             Input::Raft(bytes) => drop(replica.step(&bytes)),
             Input::SnapshotSent(to, arrived) => replica.snapshot_sent(to, arrived),
             Input::Snapshot(finished) => replica.finish_snapshot(*finished)?,
-            Input::Session(session, node, message) => self.on_agent_message(session, node, message, fabric),
+            Input::Session(session, node, message) => {
+                self.on_agent_message(session, node, message, fabric)
+            }
             Input::Request(request) => self.serve(request, fabric),
         }
         Ok(())
@@ -434,7 +458,8 @@ impl Scheduler {
     /// Performs the effects that had to wait for the disk write.
     fn finish(&mut self, effects: Effects, fabric: &mut Fabric) {
         self.send_all(effects.messages, fabric);
-        let mut concerned = if effects.restored { AffectedNodes::all() } else { AffectedNodes::default() };
+        let mut concerned =
+            if effects.restored { AffectedNodes::all() } else { AffectedNodes::default() };
         for applied in effects.applied {
             concerned.merge(applied.affected);
             self.history.insert(applied.index, applied.changes);
@@ -450,7 +475,11 @@ impl Scheduler {
         }
     }
 
-    fn send_all(&mut self, messages: Vec<dray_scheduler_core::consensus::Envelope>, fabric: &mut Fabric) {
+    fn send_all(
+        &mut self,
+        messages: Vec<dray_scheduler_core::consensus::Envelope>,
+        fabric: &mut Fabric,
+    ) {
         for message in messages {
             let sent = fabric.send(
                 self.host(),
@@ -486,7 +515,9 @@ impl Scheduler {
         let led = read.index.is_ok();
         match self.readers.remove(&read.ticket) {
             Some(Reader::Term(term)) if led => self.lead(term, fabric),
-            Some(Reader::Heartbeat(session, sequence)) if led => self.acknowledge(session, sequence, fabric),
+            Some(Reader::Heartbeat(session, sequence)) if led => {
+                self.acknowledge(session, sequence, fabric)
+            }
             Some(Reader::User(request)) => {
                 let value = self.state().filter(|_| led).map(crate::user::counter_value);
                 self.reply(UserResponse::Read { request, value }, fabric);
@@ -499,7 +530,11 @@ impl Scheduler {
     fn now_ms(&mut self, fabric: &Fabric) -> u64 {
         let run_ms = self.clock.local(fabric.now_ms);
         let logged_ms = self.state().map_or(0, State::clock_ms);
-        self.leader_clock.now_ms(run_ms.saturating_add_signed(self.wall_offset_ms), run_ms, logged_ms)
+        self.leader_clock.now_ms(
+            run_ms.saturating_add_signed(self.wall_offset_ms),
+            run_ms,
+            logged_ms,
+        )
     }
 
     /// Handles a user's write or read request. A non-leader responds with `Unavailable`.
@@ -509,7 +544,8 @@ impl Scheduler {
         let ticket = match request.command {
             Some(command) => {
                 let ticket = replica.propose(&Command { now_ms, ..command }).ok();
-                self.proposers.extend(ticket.map(|ticket| (ticket, Proposer::User(request.number))));
+                self.proposers
+                    .extend(ticket.map(|ticket| (ticket, Proposer::User(request.number))));
                 ticket
             }
             None => {

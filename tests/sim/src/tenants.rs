@@ -1,4 +1,5 @@
-//! Two tenants who compete for a few ports, hosts and addresses, and the invariants that keep them apart.
+//! Two tenants who compete for a few ports, hosts and addresses, and the invariants that keep them
+//! apart.
 
 use std::collections::BTreeMap;
 
@@ -61,7 +62,9 @@ pub fn random_op(rng: &mut SimRng) -> Op {
     match rng.range(0..10) {
         0 => Op::DeleteWorkload { name, volumes: false },
         1 => Op::ScaleWorkload { name, replicas: rng.pick(&[0, 1, 3]).unwrap_or(0) },
-        2 => Op::Transaction { steps: WORKLOADS.map(|name| random_apply(workload(name), rng)).into() },
+        2 => Op::Transaction {
+            steps: WORKLOADS.map(|name| random_apply(workload(name), rng)).into(),
+        },
         3..6 => Op::UndoWorkload { name, to: None },
         _ => random_apply(name, rng),
     }
@@ -94,7 +97,8 @@ fn random_apply(name: WorkloadName, rng: &mut SimRng) -> Op {
 /// Checks the state by brute force, without the indexes that admission uses.
 ///
 /// # Errors
-/// Fails if two workloads share a port, a host or an address, or if a tenant exceeds its policy or its quota.
+/// Fails if two workloads share a port, a host or an address, or if a tenant exceeds its policy or
+/// its quota.
 pub fn check(state: &State) -> Result<(), InvariantViolation> {
     let violated = |what| Err(InvariantViolation::TenantsCollide { what });
     let workloads: Vec<&Workload> =
@@ -142,8 +146,9 @@ fn share_port(one: &Workload, other: &Workload) -> bool {
 fn share_host(one: &Workload, other: &Workload) -> bool {
     let is_foreign = one.name.namespace() != other.name.namespace();
     hosts(one).any(|host| {
-        hosts(other)
-            .any(|theirs| host == theirs || (is_foreign && dray_model::ingress::overlap(host, theirs)))
+        hosts(other).any(|theirs| {
+            host == theirs || (is_foreign && dray_model::ingress::overlap(host, theirs))
+        })
     })
 }
 

@@ -1,23 +1,27 @@
 //! A simulated user who writes, reads, and issues random cluster operations.
 //!
-//! A workload named "counter" has no tasks and serves as a counter, stored in a label. Each increment is
-//! retried with the same request ID until it is acknowledged. No read may return less than the value
-//! acknowledged before the read started.
+//! A workload named "counter" has no tasks and serves as a counter, stored in a label. Each
+//! increment is retried with the same request ID until it is acknowledged. No read may return less
+//! than the value acknowledged before the read started.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dray_model::checkpoint::CheckpointOrigin;
+use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
+use dray_model::job::JobPolicy;
+use dray_model::spec::{
+    Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec,
+};
+use dray_scheduler_core::balance::RebalanceTrigger;
+use dray_scheduler_core::command::{CheckpointRequest, ImportedImage};
+use dray_scheduler_core::{Command, Op, Refusal, Reply, State};
 
 use crate::check::InvariantViolation;
 use crate::fabric::{Fabric, Host, Packet, SimEvent};
 use crate::history::History;
 use crate::node::name;
 use crate::tenants;
-use dray_model::checkpoint::CheckpointOrigin;
-use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
-use dray_model::job::JobPolicy;
-use dray_model::spec::{Labels, MigrationMode, MigrationOverrides, OnTimeout, WorkloadKind, WorkloadSpec};
-use dray_scheduler_core::balance::RebalanceTrigger;
-use dray_scheduler_core::command::{CheckpointRequest, ImportedImage};
-use dray_scheduler_core::{Command, Op, Refusal, Reply, State};
-use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// How long the user waits for a response before retrying on a random scheduler.
 const REQUEST_TIMEOUT_MS: u64 = 1_500;
@@ -71,14 +75,16 @@ pub struct User {
     migrations: Vec<MigrationId>,
     checkpoints: Vec<CheckpointName>,
     version: u64,
-    /// Powered-off nodes still to be deleted, each with a number that makes its deletion's request ID unique.
+    /// Powered-off nodes still to be deleted, each with a number that makes its deletion's request
+    /// ID unique.
     to_delete: BTreeMap<u64, u64>,
     /// Unanswered node deletions: the node ID by request number.
     deleting: BTreeMap<u64, u64>,
-    /// Whether the user has stopped issuing random operations and only reapplies the desired state, so that
-    /// the cluster can converge.
+    /// Whether the user has stopped issuing random operations and only reapplies the desired state,
+    /// so that the cluster can converge.
     pub quiet: bool,
-    /// Whether the user has stopped changing workloads and nodes, and only writes and reads the counter.
+    /// Whether the user has stopped changing workloads and nodes, and only writes and reads the
+    /// counter.
     pub counter_only: bool,
     /// Whether [`tenants`] use the cluster too.
     pub has_tenants: bool,
@@ -156,8 +162,8 @@ impl User {
         !self.to_delete.contains_key(&node)
     }
 
-    /// Repeats each pending node deletion until it is acknowledged. Retries share a request ID, so a late
-    /// duplicate can't delete a node that has rejoined.
+    /// Repeats each pending node deletion until it is acknowledged. Retries share a request ID, so
+    /// a late duplicate can't delete a node that has rejoined.
     fn delete(&mut self, fabric: &mut Fabric) {
         for (node, order) in self.to_delete.clone() {
             let op = Op::DeleteNode { node: name(node), force: true };
@@ -170,8 +176,8 @@ impl User {
         }
     }
 
-    /// Applies the baseline state: three `web` tasks that restart on node loss, one `db` task that waits, no
-    /// paused rollouts, and no cordoned nodes.
+    /// Applies the baseline state: three `web` tasks that restart on node loss, one `db` task that
+    /// waits, no paused rollouts, and no cordoned nodes.
     fn apply_baseline(&mut self, fabric: &mut Fabric) {
         if self.quiet {
             for name in ["copy", JOB] {
@@ -211,7 +217,9 @@ impl User {
                 let loss = fabric.rng.pick(&["restart", "restore"]).unwrap_or("restart");
                 apply("web", 3, self.version, loss)
             }
-            4 if fabric.rng.chance(300) => Op::DeleteWorkload { name: workload("web"), volumes: false },
+            4 if fabric.rng.chance(300) => {
+                Op::DeleteWorkload { name: workload("web"), volumes: false }
+            }
             6 | 7 => {
                 let replicas = u32::from(fabric.rng.chance(750));
                 apply("db", replicas, 0, if fabric.rng.chance(700) { "restart" } else { "wait" })
@@ -223,8 +231,11 @@ impl User {
             13 => {
                 let task = some_task(fabric.rng.range(0..4));
                 let reason = "rebalance".into();
-                let chosen =
-                    vec![dray_scheduler_core::command::PlannedMigration { task, target: node, reason }];
+                let chosen = vec![dray_scheduler_core::command::PlannedMigration {
+                    task,
+                    target: node,
+                    reason,
+                }];
                 Op::Rebalance { trigger: RebalanceTrigger::User(1), chosen }
             }
             14..18 => self.checkpoint(fabric),
@@ -264,7 +275,8 @@ impl User {
 
     /// Retries the pending counter increment if it has timed out, or starts the next one.
     fn write(&mut self, fabric: &mut Fabric) {
-        let waits = self.writing.is_some_and(|(_, sent_ms)| fabric.now_ms - sent_ms < REQUEST_TIMEOUT_MS);
+        let waits =
+            self.writing.is_some_and(|(_, sent_ms)| fabric.now_ms - sent_ms < REQUEST_TIMEOUT_MS);
         if waits {
             return;
         }
@@ -292,7 +304,10 @@ impl User {
 
     fn submit_as(&mut self, by: Option<String>, op: Op, fabric: &mut Fabric) {
         let request_id = Some(format!("order-{}", self.number));
-        self.send_request(Some(Command { now_ms: 0, request_id, op, by, precondition: None }), fabric);
+        self.send_request(
+            Some(Command { now_ms: 0, request_id, op, by, precondition: None }),
+            fabric,
+        );
     }
 
     fn send_request(&mut self, command: Option<Command>, fabric: &mut Fabric) -> u64 {
@@ -330,7 +345,8 @@ impl User {
         Ok(())
     }
 
-    /// Abandons a failed request. If it was the pending counter increment, the next step retries it.
+    /// Abandons a failed request. If it was the pending counter increment, the next step retries
+    /// it.
     fn forget(&mut self, request: u64, fabric: &Fabric) {
         self.reading.remove(&request);
         if let Some((number, sent_ms)) = &mut self.writing
@@ -364,8 +380,12 @@ impl User {
 fn random_migration(fabric: &mut Fabric, target: Option<NodeName>) -> Op {
     let members = if fabric.rng.chance(350) { fabric.rng.range(2..4) } else { 1 };
     let first = fabric.rng.range(0..4);
-    let mode =
-        [None, Some(MigrationMode::PreCopy), Some(MigrationMode::StopCopy), Some(MigrationMode::PostCopy)];
+    let mode = [
+        None,
+        Some(MigrationMode::PreCopy),
+        Some(MigrationMode::StopCopy),
+        Some(MigrationMode::PostCopy),
+    ];
     let overrides = MigrationOverrides {
         mode: fabric.rng.pick(&mode).flatten(),
         // Sometimes shorter than the time to send a single page.
@@ -391,7 +411,9 @@ fn some_task(number: u64) -> TaskId {
 
 /// Reads the user's counter from the replicated state.
 pub fn counter_value(state: &State) -> u64 {
-    let label = state.workload(&workload("counter")).and_then(|counter| counter.labels.get("count").cloned());
+    let label = state
+        .workload(&workload("counter"))
+        .and_then(|counter| counter.labels.get("count").cloned());
     label.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
@@ -407,7 +429,8 @@ fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
         let max_lag = (copies > 1).then(|| format!("{}s", MAX_LAG.as_secs()));
         let volume = |name| serde_json::json!({"name": name, "mountPath": format!("/{name}"), "replicas": copies, "replicationInterval": "5s", "maxLag": max_lag});
         let volume = serde_json::json!([volume("data"), volume("wal")]);
-        spec.template.containers[0].volumes = serde_json::from_value(volume).expect("valid volumes");
+        spec.template.containers[0].volumes =
+            serde_json::from_value(volume).expect("valid volumes");
     }
     Op::ApplyWorkload { name: workload(name), labels: Labels::new(), spec }
 }
@@ -415,16 +438,20 @@ fn apply(name: &str, replicas: u32, version: u64, loss: &str) -> Op {
 /// Name of the job workload, whose containers exit successfully on their own.
 pub const JOB: &str = "sums";
 
-/// Returns the operation that applies the job: three completions, two in parallel. Each `version` starts a
-/// new run.
+/// Returns the operation that applies the job: three completions, two in parallel. Each `version`
+/// starts a new run.
 fn job(version: u64) -> Op {
     let mut spec = spec(3, version, "restart");
     // Request no resources, so that other workloads have capacity to migrate.
     spec.template.containers[0].resources = Default::default();
     spec.kind = WorkloadKind::Job;
     spec.update = Default::default();
-    spec.job =
-        Some(JobPolicy { completions: 3, parallelism: 2, active_deadline: None, ttl_after_finished: None });
+    spec.job = Some(JobPolicy {
+        completions: 3,
+        parallelism: 2,
+        active_deadline: None,
+        ttl_after_finished: None,
+    });
     let spec = Box::new(spec.with_defaults());
     Op::ApplyWorkload { name: workload(JOB), labels: Labels::new(), spec }
 }

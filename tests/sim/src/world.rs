@@ -1,10 +1,18 @@
 //! The simulated cluster and its main event loop.
 
+use std::collections::BTreeMap;
+
+use dray_model::ids::InstanceId;
+use dray_scheduler_core::liveness::HeartbeatTiming;
+use dray_scheduler_core::plan::PlannerConfig;
+use dray_scheduler_core::{ClusterVersion, State};
+
 use crate::check::{InvariantChecker, InvariantViolation, unconverged};
 use crate::fabric::{Fabric, FaultRates, Host, Packet, SimEvent};
 use crate::failpoints::{Injection, InjectionCounts};
 use crate::faults::{
-    FaultProfile, PhaseFault, apply_injection, inject, inject_random, scenario, trigger_phase_faults,
+    FaultProfile, PhaseFault, apply_injection, inject, inject_random, scenario,
+    trigger_phase_faults,
 };
 use crate::node::{self, DriftingClock, Node, name};
 use crate::operator_errors::{self, OperatorErrors, SafeguardCounts};
@@ -12,11 +20,6 @@ use crate::rng::SimRng;
 use crate::scheduler::{self, Scheduler};
 use crate::user::{JOB, User};
 use crate::{disaster, membership};
-use dray_model::ids::InstanceId;
-use dray_scheduler_core::liveness::HeartbeatTiming;
-use dray_scheduler_core::plan::PlannerConfig;
-use dray_scheduler_core::{ClusterVersion, State};
-use std::collections::BTreeMap;
 
 /// Duration of the fault injection phase.
 const FAULT_PHASE_MS: u64 = 60_000;
@@ -134,8 +137,11 @@ impl World {
             fabric.after(at_ms, SimEvent::Fault(fault));
         }
         let migrations_per_link = fabric.rng.chance(500).then_some(1);
-        let planning =
-            PlannerConfig { migrations_per_link, rebuild_delay_ms: 10_000, ..PlannerConfig::default() };
+        let planning = PlannerConfig {
+            migrations_per_link,
+            rebuild_delay_ms: 10_000,
+            ..PlannerConfig::default()
+        };
         let scheduler = |id, fabric: &mut Fabric| {
             let clock = clock(fabric);
             let mut scheduler = Scheduler::new(id, clock, timing, planning.clone());
@@ -193,9 +199,9 @@ impl World {
         }
     }
 
-    /// Runs the fault injection phase, then waits for convergence. Every third seed continues with operator
-    /// errors on the control plane, another third with a restore or a recovery, and the rest with day-two operations.
-    /// Fails on the first invariant violation.
+    /// Runs the fault injection phase, then waits for convergence. Every third seed continues with
+    /// operator errors on the control plane, another third with a restore or a recovery, and the
+    /// rest with day-two operations. Fails on the first invariant violation.
     pub fn run(&mut self) -> Result<(), InvariantViolation> {
         // These seeds never lose the log, and with it the quotas.
         self.user.has_tenants = self.seed.is_multiple_of(6);
@@ -270,8 +276,8 @@ impl World {
         Ok(())
     }
 
-    /// Runs until the cluster has reached its desired state and acknowledged one more write. Fails after
-    /// `CONVERGENCE_TIMEOUT_MS`.
+    /// Runs until the cluster has reached its desired state and acknowledged one more write. Fails
+    /// after `CONVERGENCE_TIMEOUT_MS`.
     pub(crate) fn converge(&mut self) -> Result<(), InvariantViolation> {
         let end_ms = self.fabric.now_ms + CONVERGENCE_TIMEOUT_MS;
         let written = self.user.acknowledged;
@@ -304,7 +310,8 @@ impl World {
             apply_injection(self, fired);
         }
         if self.operator_errors.has_started() {
-            // Skip the other checks: they trust the newest log, which operator errors may invalidate.
+            // Skip the other checks: they trust the newest log, which operator errors may
+            // invalidate.
             return self.operator_errors.check(&self.nodes);
         }
         let starts = self.fabric.take_starts();
@@ -327,7 +334,9 @@ impl World {
         match event {
             SimEvent::Arrives { from, to, packet } => return self.deliver(from, to, packet),
             SimEvent::Scheduler(id, process, timer) => {
-                if let Some(scheduler) = self.schedulers.get_mut(&id).filter(|s| s.process == process) {
+                if let Some(scheduler) =
+                    self.schedulers.get_mut(&id).filter(|s| s.process == process)
+                {
                     return scheduler.on_timer(timer, self.seed, fabric);
                 }
             }
@@ -372,8 +381,10 @@ impl World {
     fn power_on_deleted_nodes(&mut self) {
         let Some(state) = self.latest() else { return };
         let done = |id: u64| !state.node(&name(id)).is_some_and(|node| node.deleting);
-        let back =
-            self.nodes.values().filter(|node| node.off && self.user.has_deleted(node.id) && done(node.id));
+        let back = self
+            .nodes
+            .values()
+            .filter(|node| node.off && self.user.has_deleted(node.id) && done(node.id));
         for id in back.map(|node| node.id).collect::<Vec<_>>() {
             if let Some(node) = self.nodes.get_mut(&id) {
                 node.power_on(&mut self.fabric);
@@ -381,10 +392,12 @@ impl World {
         }
     }
 
-    /// Has the leader raise the cluster version once all schedulers are running and support the next one.
+    /// Has the leader raise the cluster version once all schedulers are running and support the
+    /// next one.
     fn raise_cluster_version(&mut self) {
-        let knows =
-            |s: &Scheduler| s.state().is_some_and(|state| state.cluster_version() < s.supported_version);
+        let knows = |s: &Scheduler| {
+            s.state().is_some_and(|state| state.cluster_version() < s.supported_version)
+        };
         if self.schedulers.values().all(knows) {
             for scheduler in self.schedulers.values_mut() {
                 scheduler.raise_cluster_version(&mut self.fabric);
@@ -422,8 +435,8 @@ impl World {
     }
 }
 
-/// Draws the number of nodes. Usually 2 to 4, so that faults hit the same few nodes; occasionally more than
-/// the number of witnesses, or hundreds.
+/// Draws the number of nodes. Usually 2 to 4, so that faults hit the same few nodes; occasionally
+/// more than the number of witnesses, or hundreds.
 fn size(rng: &mut SimRng) -> u64 {
     match rng.range(0..2_000) {
         0 => rng.range(100..301),
@@ -432,8 +445,8 @@ fn size(rng: &mut SimRng) -> u64 {
     }
 }
 
-/// Draws the lease duration and node loss timeout. About half of the runs use the smallest allowed margin
-/// between them.
+/// Draws the lease duration and node loss timeout. About half of the runs use the smallest allowed
+/// margin between them.
 fn timing(rng: &mut SimRng) -> HeartbeatTiming {
     let lease_ms = rng.range(3_000..7_000);
     let loss_ms = lease_ms + lease_ms / 4 + 1 + rng.range(0..2) * rng.range(0..3_000);

@@ -1,5 +1,7 @@
-//! Closed-loop tests of the load balancer with modeled nodes: cases in which other balancers oscillate, and
-//! properties of every plan.
+//! Closed-loop tests of the load balancer with modeled nodes: cases in which other balancers
+//! oscillate, and properties of every plan.
+
+use std::collections::BTreeSet;
 
 use dray_model::balancer::BalancerMode;
 use dray_model::placement::CountedResources;
@@ -8,10 +10,9 @@ use dray_scheduler_core::balance::{RebalanceTrigger, balance};
 use dray_sim::load::{ClusterModel, DayTrace, NumpyRng, STEP_MS, index_of};
 use proptest::prelude::*;
 use serde_json::json;
-use std::collections::BTreeSet;
 
-/// Replays one day on four-core nodes. The balancer must settle within three hours, with a migration count in
-/// `expected`.
+/// Replays one day on four-core nodes. The balancer must settle within three hours, with a
+/// migration count in `expected`.
 #[track_caller]
 fn check(
     nodes: usize,
@@ -19,9 +20,11 @@ fn check(
     mut cores: impl FnMut(usize, usize) -> f32,
     expected: std::ops::RangeInclusive<usize>,
 ) {
-    let demand =
-        (0..start.len()).map(|task| (0..288).map(|step| (cores(task, step), 1 << 30)).collect()).collect();
-    let migrations = DayTrace { demand, start, nodes, cores: 4 }.replay(BalancerMode::Auto).migrations;
+    let demand = (0..start.len())
+        .map(|task| (0..288).map(|step| (cores(task, step), 1 << 30)).collect())
+        .collect();
+    let migrations =
+        DayTrace { demand, start, nodes, cores: 4 }.replay(BalancerMode::Auto).migrations;
     let steps: Vec<usize> = migrations.iter().map(|(step, _)| *step).collect();
     assert!(
         expected.contains(&steps.len()) && steps.iter().all(|step| *step < 36),
@@ -35,8 +38,8 @@ fn round_robin(tasks: usize, nodes: usize) -> Vec<usize> {
 
 #[test]
 fn no_migrations_without_benefit() {
-    // Cases: a task that saturates any node; all nodes overloaded; idle but uneven; noise around the cost
-    // curve's knee.
+    // Cases: a task that saturates any node; all nodes overloaded; idle but uneven; noise around
+    // the cost curve's knee.
     check(3, vec![0, 1, 2], |task, _| if task == 0 { 3.9 } else { 0.1 }, 0..=0);
     check(3, round_robin(16, 3), |_, _| 1.0, 0..=0);
     check(3, vec![0; 12], |_, _| 0.05, 0..=0);
@@ -62,13 +65,15 @@ fn rng_matches_numpy() {
 
 #[test]
 fn bogus_usage_causes_bounded_migrations() {
-    let workloads: Vec<_> =
-        (0..4).map(|node| Workload { starts: vec![node; 3], cores: 0.3, mib: 10, rule: 0 }).collect();
+    let workloads: Vec<_> = (0..4)
+        .map(|node| Workload { starts: vec![node; 3], cores: 0.3, mib: 10, rule: 0 })
+        .collect();
     let mut model = build(4, &workloads);
     let mut migrations = 0;
     // For six hours, the first node alternates between reporting huge and near-zero usage.
     for step in 0..720 {
-        let there: BTreeSet<TaskId> = model.state.usage(&dray_sim::load::node_name(0)).tasks.clone();
+        let there: BTreeSet<TaskId> =
+            model.state.usage(&dray_sim::load::node_name(0)).tasks.clone();
         let lie = if step / 4 % 2 == 0 { (1e9, u64::MAX) } else { (0.0, 1) };
         model.run_for(30_000, |task| if there.contains(task) { lie } else { (0.3, 10 << 20) });
         migrations += model.balance().len();
@@ -78,7 +83,8 @@ fn bogus_usage_causes_bounded_migrations() {
 
 #[test]
 fn three_busy_tasks_on_two_nodes_do_not_migrate() {
-    let workloads = [0, 0, 1].map(|node| Workload { starts: vec![node], cores: 2.0, mib: 1, rule: 0 });
+    let workloads =
+        [0, 0, 1].map(|node| Workload { starts: vec![node], cores: 2.0, mib: 1, rule: 0 });
     let mut model = build(2, &workloads);
     for _ in 0..48 {
         step(&mut model, &workloads);
@@ -88,7 +94,8 @@ fn three_busy_tasks_on_two_nodes_do_not_migrate() {
 
 #[test]
 fn affinity_does_not_follow_pending_task() {
-    let workloads = [(vec![0, 0, 0], 0.0, 4), (vec![0], 2.0, 5), (vec![1, 0], 2.5, 0), (vec![2], 0.0, 1)];
+    let workloads =
+        [(vec![0, 0, 0], 0.0, 4), (vec![0], 2.0, 5), (vec![1, 0], 2.5, 0), (vec![2], 0.0, 1)];
     let workloads = workloads.map(|(starts, cores, rule)| Workload { starts, cores, mib: 1, rule });
     let mut model = build(4, &workloads);
     for _ in 0..6 {
@@ -114,8 +121,8 @@ fn workloads(rules: u8) -> impl Strategy<Value = Vec<Workload>> {
     )
 }
 
-/// Builds a cluster of nodes with four cores and 1 GiB. A task that its initial node rejects is placed by the
-/// planner or stays pending.
+/// Builds a cluster of nodes with four cores and 1 GiB. A task that its initial node rejects is
+/// placed by the planner or stays pending.
 fn build(nodes: usize, workloads: &[Workload]) -> ClusterModel {
     let mut model = ClusterModel::default();
     for _ in 0..nodes {
@@ -150,7 +157,12 @@ fn step(model: &mut ClusterModel, workloads: &[Workload]) {
 }
 
 /// Whether running `task` on `node` violates a required node affinity or anti-affinity rule.
-fn violates_constraint(model: &ClusterModel, workloads: &[Workload], task: &TaskId, node: &NodeName) -> bool {
+fn violates_constraint(
+    model: &ClusterModel,
+    workloads: &[Workload],
+    task: &TaskId,
+    node: &NodeName,
+) -> bool {
     let own = index_of(task.workload.as_str());
     let rule = |index: usize| workloads[index].rule;
     let others = model
@@ -158,7 +170,8 @@ fn violates_constraint(model: &ClusterModel, workloads: &[Workload], task: &Task
         .tasks_on(node)
         .filter(|other| other.id != *task)
         .map(|other| index_of(other.id.workload.as_str()));
-    let mut clashes = others.map(|other| (rule(own) == 1 && other == 0) || (rule(other) == 1 && own == 0));
+    let mut clashes =
+        others.map(|other| (rule(own) == 1 && other == 0) || (rule(other) == 1 && own == 0));
     clashes.any(|clash| clash) || (rule(own) == 2 && index_of(node.as_str()).is_multiple_of(3))
 }
 
@@ -177,7 +190,8 @@ proptest! {
                 let (demand, from, to) = (&measured.task(&planned.task).expect("the task has usage metrics").demand, loads[&source], loads[&planned.target]);
                 let (left, joined) = (from.without(demand), to.with(demand));
                 let is_for_load = ["CPU:", "memory:"].iter().any(|why| planned.reason.starts_with(why));
-                // The plan also counts capacity reserved for pending tasks, which these loads don't include.
+                // The plan also counts capacity reserved for pending tasks, which these loads don't
+                // include.
                 let is_for_load = is_for_load && model.state.waiting().next().is_none();
                 prop_assert!(!is_for_load || left.cost() + joined.cost() < from.cost() + to.cost(), "{planned:?}");
                 prop_assert!(joined.memory_share() <= 0.951, "{planned:?} overfills memory");

@@ -1,9 +1,10 @@
-//! Runs the simulation for a few seeds and for every seed that has ever failed. `make campaigns` runs enough
-//! seeds to cover every fault.
+//! Runs the simulation for a few seeds and for every seed that has ever failed. `make campaigns`
+//! runs enough seeds to cover every fault.
+
+use std::ops::Range;
 
 use dray_sim::failpoints::{FaultAction, Injection};
 use dray_sim::{RunStats, Sweep, run, sweep};
-use std::ops::Range;
 
 const BATCH_SEEDS: u64 = 220;
 /// Maximum number of seed batches to run until the required failpoints are covered.
@@ -40,19 +41,29 @@ fn run_seeds(seeds: Range<u64>) -> RunStats {
     total
 }
 
-/// Asserts that the runs exercised enough migrations, restores and failovers. Passing without them would
-/// prove nothing.
+/// Asserts that the runs exercised enough migrations, restores and failovers. Passing without them
+/// would prove nothing.
 fn assert_coverage(total: &RunStats) {
     assert!(total.committed > 100 && total.aborted > 300 && total.writes > 6_000, "{total:?}");
-    assert!(total.copied > 100 && total.grouped > 5 && total.fetched > 20 && total.refrozen > 8, "{total:?}");
-    assert!(total.restored > 40 && total.balanced > 10 && total.replaced_schedulers > 50, "{total:?}");
+    assert!(
+        total.copied > 100 && total.grouped > 5 && total.fetched > 20 && total.refrozen > 8,
+        "{total:?}"
+    );
+    assert!(
+        total.restored > 40 && total.balanced > 10 && total.replaced_schedulers > 50,
+        "{total:?}"
+    );
     let accidents = total.safeguards;
-    assert!(accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10, "{total:?}");
+    assert!(
+        accidents.holds > 10 && accidents.quarantines > 2 && accidents.foreign_calls > 10,
+        "{total:?}"
+    );
     assert!(total.adoptions > 50 && total.missing_volumes < total.adoptions / 2, "{total:?}");
     assert!(total.failovers > 0 && total.volume_migrations > 0, "{total:?}");
 }
 
-/// Returns an uncovered injection: a failpoint at which the step never failed, or no agent was killed.
+/// Returns an uncovered injection: a failpoint at which the step never failed, or no agent was
+/// killed.
 fn uncovered_injection(total: &RunStats) -> Option<Injection> {
     let missing = total.injections.missing();
     missing.into_iter().find(|trap| matches!(trap.action, FaultAction::Fail | FaultAction::Kill))

@@ -1,22 +1,24 @@
 //! A Dray cluster of VMs, installed from the packages over ssh, as `docs/install.md` describes.
 
-use crate::guest::Guest;
-use crate::machine::{Kernel, Machine, VmPaths, VmSpec};
-use crate::payload::MOUNT;
-use crate::switch;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use dray_e2e::view::{List, Migration, Node, Task};
 use dray_e2e::wait;
 use serde::de::DeserializeOwned;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use crate::guest::Guest;
+use crate::machine::{Kernel, Machine, VmPaths, VmSpec};
+use crate::payload::MOUNT;
+use crate::switch;
 
 /// Timeout for operations that take seconds on real hardware.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for operations that are instant on real hardware.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Relaxed scheduler timing. Emulated VMs on shared CPUs are many times slower, and must not be declared lost
-/// because of that.
+/// Relaxed scheduler timing. Emulated VMs on shared CPUs are many times slower, and must not be
+/// declared lost because of that.
 const TIMING: &str = "timing={tick_ms=250,heartbeat_ms=2000,lease_ms=24000,loss_ms=32000}";
 
 /// The cluster's VMs.
@@ -83,14 +85,18 @@ impl VmCluster {
     pub fn install(&self) -> Result<()> {
         self.prepare_all()?;
         let admin = self.admin()?;
-        let key =
-            admin.run("ssh-keygen -q -t ed25519 -N '' -f /root/key && cat /root/key.pub", SHORT_TIMEOUT)?;
+        let key = admin.run(
+            "ssh-keygen -q -t ed25519 -N '' -f /root/key && cat /root/key.pub",
+            SHORT_TIMEOUT,
+        )?;
         for guest in self.machines.iter().map(Machine::guest) {
             guest.put("/root/.ssh/authorized_keys", key.as_bytes())?;
             // The only deviation from a production install: enable failpoints in the agents.
             let switches = format!("[Service]\nEnvironment=DRAY_FAILPOINTS={FAILPOINTS_DIR}\n");
-            guest
-                .put("/etc/systemd/system/dray-node-agent.service.d/failpoints.conf", switches.as_bytes())?;
+            guest.put(
+                "/etc/systemd/system/dray-node-agent.service.d/failpoints.conf",
+                switches.as_bytes(),
+            )?;
         }
         admin.run(&format!("dpkg -i {MOUNT}/packages/clusterctl_*.deb"), LONG_TIMEOUT)?;
         let first = &self.machines[0].address;
@@ -111,8 +117,11 @@ impl VmCluster {
 
     /// Runs `clusterctl` in the first powered-on VM, and returns its output.
     pub fn ctl(&self, arguments: &str) -> Result<String> {
-        let machine =
-            self.machines.iter().find(|machine| machine.is_on()).context("all machines are powered off")?;
+        let machine = self
+            .machines
+            .iter()
+            .find(|machine| machine.is_on())
+            .context("all machines are powered off")?;
         machine.guest().run(&format!("clusterctl {arguments}"), LONG_TIMEOUT)
     }
 
@@ -151,13 +160,17 @@ impl VmCluster {
 
     /// Waits until a task is running on `node`, or on any node if `node` is `None`.
     pub fn await_running(&self, task: &str, node: Option<&str>) -> Result<Task> {
-        wait::until(&format!("{task} to run on {}", node.unwrap_or("any node")), LONG_TIMEOUT, || {
-            let task = self.task(task)?;
-            if task.phase == "running" && node.is_none_or(|node| node == task.node) {
-                return Ok(Some(task));
-            }
-            bail!("task is {} on {} {}", task.phase, task.node, task.message)
-        })
+        wait::until(
+            &format!("{task} to run on {}", node.unwrap_or("any node")),
+            LONG_TIMEOUT,
+            || {
+                let task = self.task(task)?;
+                if task.phase == "running" && node.is_none_or(|node| node == task.node) {
+                    return Ok(Some(task));
+                }
+                bail!("task is {} on {} {}", task.phase, task.node, task.message)
+            },
+        )
     }
 
     /// Migrates a task and waits for completion. Fails if the migration aborts.
@@ -166,21 +179,26 @@ impl VmCluster {
         self.migrations()?.pop().context("no migration found")
     }
 
-    /// Returns the daemons' latest journal entries from every powered-on VM, for debugging a failure.
+    /// Returns the daemons' latest journal entries from every powered-on VM, for debugging a
+    /// failure.
     #[must_use]
     pub fn journals(&self) -> String {
         let on = self.machines.iter().filter(|machine| machine.is_on());
         let journal = |machine: &Machine| {
-            let script = "journalctl -o cat -n 40 -u dray-scheduler -u dray-node-agent; systemctl --failed --no-legend";
-            let output =
-                machine.guest().try_run(script, SHORT_TIMEOUT).map_or_else(|e| format!("{e:#}"), |a| a.text);
+            let script = "journalctl -o cat -n 40 -u dray-scheduler -u dray-node-agent; systemctl \
+                          --failed --no-legend";
+            let output = machine
+                .guest()
+                .try_run(script, SHORT_TIMEOUT)
+                .map_or_else(|e| format!("{e:#}"), |a| a.text);
             format!("--- {}\n{output}", machine.name)
         };
         on.map(journal).collect::<Vec<_>>().join("\n")
     }
 }
 
-/// Configures a freshly booted VM: sets its clock, hostname and address, and mounts the payload disk.
+/// Configures a freshly booted VM: sets its clock, hostname and address, and mounts the payload
+/// disk.
 fn prepare(machine: &Machine) -> Result<()> {
     let Machine { name, address, .. } = machine;
     // The VM's clock may be minutes behind.

@@ -1,12 +1,14 @@
 //! Runs the Redis counter client inside a VM, over one connection, until it is told to stop.
 
-use crate::guest::Guest;
-use crate::payload::MOUNT;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::client::{ClientStats, CounterClient, CounterConfig, REQUEST_INTERVAL};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::client::{ClientStats, CounterClient, CounterConfig, REQUEST_INTERVAL};
+
+use crate::guest::Guest;
+use crate::payload::MOUNT;
 
 /// Time after which the client stops by itself.
 const CLIENT_TIME_LIMIT: Duration = Duration::from_secs(1800);
@@ -30,18 +32,23 @@ impl GuestCounter {
              {MOUNT}/bin/dray-vm count {address} --stop {STOP_FILE} --tally {STATS_FILE}\n\
              until [ -e {STARTED_FILE} ]; do systemctl is-active -q counter || exit 1; sleep 0.2; done"
         );
-        guest.run(&script, Duration::from_secs(120)).context("failed to start the counter client")?;
+        guest
+            .run(&script, Duration::from_secs(120))
+            .context("failed to start the counter client")?;
         Ok(GuestCounter { guest })
     }
 
-    /// Stops the client and returns its statistics. Fails if any reply was wrong, late or missing, or if the
-    /// connection broke.
+    /// Stops the client and returns its statistics. Fails if any reply was wrong, late or missing,
+    /// or if the connection broke.
     pub fn stop(self) -> Result<ClientStats> {
         let script = format!(
-            "touch {STOP_FILE}; while systemctl is-active -q counter; do sleep 0.2; done; cat {STATS_FILE}"
+            "touch {STOP_FILE}; while systemctl is-active -q counter; do sleep 0.2; done; cat \
+             {STATS_FILE}"
         );
-        let text =
-            self.guest.run(&script, Duration::from_secs(120)).context("failed to stop the counter client")?;
+        let text = self
+            .guest
+            .run(&script, Duration::from_secs(120))
+            .context("failed to stop the counter client")?;
         let tally: ClientStats = serde_json::from_str(&text)
             .with_context(|| format!("failed to parse the counter client's output {text:?}"))?;
         ensure!(tally.errors.is_empty(), "counter client saw errors: {}", tally.errors.join("; "));
@@ -56,8 +63,8 @@ impl Drop for GuestCounter {
     }
 }
 
-/// The in-VM side of the client: increments the counter until the file `stop` exists, then writes its
-/// statistics to the file `tally`.
+/// The in-VM side of the client: increments the counter until the file `stop` exists, then writes
+/// its statistics to the file `tally`.
 pub fn count(address: SocketAddr, stop: &Path, tally: &Path) -> Result<()> {
     let job = CounterConfig {
         netns: None,
@@ -67,7 +74,8 @@ pub fn count(address: SocketAddr, stop: &Path, tally: &Path) -> Result<()> {
         limit: CLIENT_TIME_LIMIT,
     };
     let counting = CounterClient::start(job)?;
-    std::fs::write(tally.with_extension("began"), "").context("failed to create the start marker file")?;
+    std::fs::write(tally.with_extension("began"), "")
+        .context("failed to create the start marker file")?;
     while !counting.is_finished() && !stop.exists() {
         std::thread::sleep(Duration::from_millis(50));
     }

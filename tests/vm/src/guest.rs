@@ -1,15 +1,16 @@
-//! Runs commands inside a VM through the QEMU guest agent, using JSON lines over a Unix socket instead of the
-//! network.
+//! Runs commands inside a VM through the QEMU guest agent, using JSON lines over a Unix socket
+//! instead of the network.
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde_json::{Value, json};
 
 /// The next unique ID for `guest-sync`.
 static NEXT_SYNC_ID: AtomicU32 = AtomicU32::new(1);
@@ -49,7 +50,8 @@ impl Guest {
         })
     }
 
-    /// Runs a shell script and returns its output. Fails if the script fails or runs longer than `limit`.
+    /// Runs a shell script and returns its output. Fails if the script fails or runs longer than
+    /// `limit`.
     pub fn run(&self, script: &str, limit: Duration) -> Result<String> {
         let output = self.try_run(script, limit)?;
         ensure!(
@@ -62,8 +64,8 @@ impl Guest {
         Ok(output.text)
     }
 
-    /// Runs a shell script and returns its output whatever the exit status. Fails if it runs longer than
-    /// `limit` or the VM doesn't respond.
+    /// Runs a shell script and returns its output whatever the exit status. Fails if it runs longer
+    /// than `limit` or the VM doesn't respond.
     pub fn try_run(&self, script: &str, limit: Duration) -> Result<CommandOutput> {
         self.execute(script, &[], limit).with_context(|| format!("{}: `{script}`", self.name))
     }
@@ -142,8 +144,10 @@ impl Session {
 
     fn receive(&mut self) -> Result<Value> {
         let mut line = String::new();
-        let length =
-            self.lines.read_line(&mut line).context("failed to read a response from the guest agent")?;
+        let length = self
+            .lines
+            .read_line(&mut line)
+            .context("failed to read a response from the guest agent")?;
         ensure!(length > 0, "the guest agent's socket was closed");
         serde_json::from_str(&line)
             .with_context(|| format!("invalid response from the guest agent: {line:?}"))

@@ -1,12 +1,12 @@
-//! Tests Dray on full virtual machines: QEMU without KVM, Debian's stock kernel (soft-dirty bits, cgroup v2
-//! only) and systemd, connected by an Ethernet switch in this process.
+//! Tests Dray on full virtual machines: QEMU without KVM, Debian's stock kernel (soft-dirty bits,
+//! cgroup v2 only) and systemd, connected by an Ethernet switch in this process.
 //!
-//! - [`payload`] builds the installation disk, [`machine`] boots and powers off VMs, and [`guest`] runs
-//!   commands in them.
+//! - [`payload`] builds the installation disk, [`machine`] boots and powers off VMs, and [`guest`]
+//!   runs commands in them.
 //! - [`cluster`] installs Dray on three VMs as described in `docs/install.md`.
 //! - [`steps::kernel`] holds the single-VM tests.
-//! - [`steps`] holds the three-VM tests, including rolling upgrades (`upgrade`), power failures ([`steps::power`])
-//!   and migration between kernel versions ([`steps::cross_kernel`]).
+//! - [`steps`] holds the three-VM tests, including rolling upgrades (`upgrade`), power failures
+//!   ([`steps::power`]) and migration between kernel versions ([`steps::cross_kernel`]).
 //!
 //! `image/build.sh` builds the VM images.
 

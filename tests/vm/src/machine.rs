@@ -1,18 +1,21 @@
-//! A QEMU VM, emulated without KVM. It boots from its own overlay on the shared base image, has one NIC on
-//! the test switch, and never outlives this process.
+//! A QEMU VM, emulated without KVM. It boots from its own overlay on the shared base image, has one
+//! NIC on the test switch, and never outlives this process.
 
-use crate::guest::Guest;
-use crate::switch::NicSockets;
-use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use anyhow::{Context, Result, ensure};
+
+use crate::guest::Guest;
+use crate::switch::NicSockets;
+
 /// Boot timeout. One VM boots in 40 s, but three at once on a busy host can take ten minutes.
 pub const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// QEMU's `-icount` setting: the VM's clock counts instructions (2^1 ns each) and follows host time only
-/// while idle. The VM is slow, but its timers don't expire just because the host deschedules it for seconds.
+/// QEMU's `-icount` setting: the VM's clock counts instructions (2^1 ns each) and follows host time
+/// only while idle. The VM is slow, but its timers don't expire just because the host deschedules
+/// it for seconds.
 const ICOUNT: &str = "shift=1,sleep=on";
 
 /// A kernel that the VM image can boot.
@@ -35,8 +38,8 @@ impl Kernel {
     /// Returns the kernel release as `uname -r` prints it. Fails if the VM images aren't built.
     pub fn version(self, images: &Path) -> Result<String> {
         let file = images.join(self.dir()).join("version");
-        let text =
-            std::fs::read_to_string(&file).with_context(|| format!("failed to read {}", file.display()))?;
+        let text = std::fs::read_to_string(&file)
+            .with_context(|| format!("failed to read {}", file.display()))?;
         Ok(text.trim().to_owned())
     }
 }
@@ -118,9 +121,10 @@ impl Machine {
             // Remove stale sockets of a killed QEMU process.
             let _absent = std::fs::remove_file(left);
         }
-        let console = std::fs::File::options().create(true).append(true).open(self.file("console"))?;
-        // QEMU must die with this process. The parent-death signal is tied to the spawning thread, which is
-        // the main thread.
+        let console =
+            std::fs::File::options().create(true).append(true).open(self.file("console"))?;
+        // QEMU must die with this process. The parent-death signal is tied to the spawning thread,
+        // which is the main thread.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL"]).arg(self.paths.images.join("qemu"));
         command.args(self.arguments(kernel));
@@ -143,8 +147,8 @@ impl Machine {
         self.qemu.is_some()
     }
 
-    /// Returns the host CPU time that the VM has used. Unlike wall time, it doesn't depend on other load on
-    /// the host.
+    /// Returns the host CPU time that the VM has used. Unlike wall time, it doesn't depend on other
+    /// load on the host.
     #[must_use]
     pub fn cpu_time(&self) -> Duration {
         self.past_cpu_time
@@ -157,7 +161,8 @@ impl Machine {
         self.kernel
     }
 
-    /// Simulates a power failure by killing QEMU. Data that the guest kernel hasn't written to disk is lost.
+    /// Simulates a power failure by killing QEMU. Data that the guest kernel hasn't written to disk
+    /// is lost.
     pub fn cut_power(&mut self) {
         self.past_cpu_time = self.cpu_time();
         if let Some(mut qemu) = self.qemu.take() {
@@ -180,16 +185,27 @@ impl Machine {
         let kernel_image = show(boot.join("vmlinuz"));
         let initrd = show(boot.join("initrd"));
         let disk = format!("file={},if=virtio,cache=writeback", self.file("disk").display());
-        let payload = format!("file={},if=virtio,format=raw,readonly=on", self.paths.payload.display());
-        let mac = format!("virtio-net-pci,netdev=wire,romfile=,mac=52:54:00:00:00:{:02x}", self.number);
-        let agent = format!("socket,id=agent,server=on,wait=off,path={}", self.file("agent").display());
-        // Disable the kernel's timer check, which fails if the host deschedules the vCPU. If the kernel
-        // panics anyway, it reboots.
+        let payload =
+            format!("file={},if=virtio,format=raw,readonly=on", self.paths.payload.display());
+        let mac =
+            format!("virtio-net-pci,netdev=wire,romfile=,mac=52:54:00:00:00:{:02x}", self.number);
+        let agent =
+            format!("socket,id=agent,server=on,wait=off,path={}", self.file("agent").display());
+        // Disable the kernel's timer check, which fails if the host deschedules the vCPU. If the
+        // kernel panics anyway, it reboots.
         let line = "console=ttyS0 root=/dev/vda rw quiet loglevel=4 mitigations=off net.ifnames=0 \
                     systemd.show_status=no no_timer_check panic=1";
         [
-            &["-nodefaults", "-no-user-config", "-machine", "q35", "-cpu", self.size.cpu_model, "-smp", "1"]
-                [..],
+            &[
+                "-nodefaults",
+                "-no-user-config",
+                "-machine",
+                "q35",
+                "-cpu",
+                self.size.cpu_model,
+                "-smp",
+                "1",
+            ][..],
             &["-accel", "tcg,thread=single,tb-size=256", "-icount", ICOUNT],
             &["-m", &memory, "-display", "none"],
             &["-monitor", "none", "-serial", "stdio", "-append", line],
@@ -219,8 +235,8 @@ impl Machine {
 /// Returns the user plus system CPU time of all threads of a process.
 fn process_cpu_time(pid: u32) -> Option<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // Field 3 is the first after the parenthesized name. utime and stime are fields 14 and 15, in 10 ms
-    // ticks.
+    // Field 3 is the first after the parenthesized name. utime and stime are fields 14 and 15, in
+    // 10 ms ticks.
     let ticks = stat.rsplit(')').next()?.split_whitespace().skip(11).take(2);
     let ticks: u64 = ticks.map_while(|field| field.parse::<u64>().ok()).sum();
     Some(Duration::from_millis(ticks * 10))

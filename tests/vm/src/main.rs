@@ -1,5 +1,9 @@
-//! `dray-vm run TIER` boots the VMs, runs the tier's steps and reports each result. The last line is
-//! `vm: N passed, N failed`.
+//! `dray-vm run TIER` boots the VMs, runs the tier's steps and reports each result. The last line
+//! is `vm: N passed, N failed`.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -8,9 +12,6 @@ use dray_vm::counter;
 use dray_vm::machine::{VmPaths, VmSpec};
 use dray_vm::payload::{self, PayloadContents, TestBinary};
 use dray_vm::steps::{self, TestStep, VmTestEnv, kernel};
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 /// Test Dray on QEMU virtual machines
 #[derive(Debug, Parser)]
@@ -29,7 +30,8 @@ enum Command {
         /// Root directory of the repository
         #[arg(long, value_name = "DIR")]
         repository: PathBuf,
-        /// Cargo's JSON messages from building the kernel crates' tests (not needed for the cluster tier)
+        /// Cargo's JSON messages from building the kernel crates' tests (not needed for the cluster
+        /// tier)
         #[arg(long, value_name = "FILE")]
         tests: Option<PathBuf>,
         /// Run only the setup steps and the steps whose name contains WORD
@@ -67,11 +69,16 @@ impl Tier {
     fn size(self) -> VmSpec {
         match self {
             // This VM runs an entire cluster.
-            Tier::Kernel => VmSpec { machines: 1, memory_mib: 3072, cpu_model: "max", has_client: false },
-            // With the "max" CPU model, a boot takes 57 s of CPU time instead of 38 s.
-            Tier::Cluster => {
-                VmSpec { machines: 3, memory_mib: 1024, cpu_model: "Nehalem,+xsave", has_client: false }
+            Tier::Kernel => {
+                VmSpec { machines: 1, memory_mib: 3072, cpu_model: "max", has_client: false }
             }
+            // With the "max" CPU model, a boot takes 57 s of CPU time instead of 38 s.
+            Tier::Cluster => VmSpec {
+                machines: 3,
+                memory_mib: 1024,
+                cpu_model: "Nehalem,+xsave",
+                has_client: false,
+            },
             Tier::Reboot => VmSpec { memory_mib: 2048, has_client: true, ..Tier::Cluster.size() },
         }
     }
@@ -104,7 +111,13 @@ fn main() -> Result<()> {
 }
 
 /// Runs a tier's steps. A failed step doesn't prevent the later ones from running.
-fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String], hold: bool) -> Result<()> {
+fn run(
+    tier: Tier,
+    repository: &Path,
+    tests: Option<&Path>,
+    only: &[String],
+    hold: bool,
+) -> Result<()> {
     let started = Instant::now();
     let dir = tempfile::Builder::new()
         .prefix("dray-vm-")
@@ -112,14 +125,19 @@ fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String], hol
         .context("failed to create a temporary directory")?;
     let mut lab = prepare(tier.size(), repository, tests, dir.path())?;
     let machines = lab.cluster.machines.len();
-    println!("vm: {machines} machines are up ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
+    println!(
+        "vm: {machines} machines are up ({})",
+        format_times(started.elapsed(), lab.cluster.cpu_time())
+    );
     let mut passed = 0;
     let mut failed = 0;
     for (number, step) in tier.steps().iter().enumerate() {
         let wanted = only.is_empty() || only.iter().any(|word| step.name.contains(word));
         match number < tier.setup_steps() || wanted {
             true if run_step(&mut lab, step) => passed += 1,
-            true if number < tier.setup_steps() => anyhow::bail!("the other steps depend on this one"),
+            true if number < tier.setup_steps() => {
+                anyhow::bail!("the other steps depend on this one")
+            }
             true => failed += 1,
             false => {}
         }
@@ -127,7 +145,10 @@ fn run(tier: Tier, repository: &Path, tests: Option<&Path>, only: &[String], hol
     println!("vm: total ({})", format_times(started.elapsed(), lab.cluster.cpu_time()));
     println!("vm: {passed} passed, {failed} failed");
     if hold && failed > 0 {
-        println!("vm: the consoles and guest agents are in {}; press Enter to end", dir.path().display());
+        println!(
+            "vm: the consoles and guest agents are in {}; press Enter to end",
+            dir.path().display()
+        );
         std::io::stdin().read_line(&mut String::new())?;
     }
     ensure!(failed == 0, "{failed} steps failed");
@@ -156,10 +177,12 @@ fn format_times(time: Duration, used: Duration) -> String {
 
 fn prepare(size: VmSpec, repository: &Path, tests: Option<&Path>, run: &Path) -> Result<VmTestEnv> {
     let own = std::env::current_exe().context("failed to find the current executable")?;
-    let programs = own.parent().context("path of the current executable has no parent directory")?.to_owned();
+    let programs =
+        own.parent().context("path of the current executable has no parent directory")?.to_owned();
     let tests = tests.map_or_else(|| Ok(Vec::new()), built_tests)?;
     let images = repository.join("target/vm");
-    let paths = VmPaths { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
+    let paths =
+        VmPaths { images: images.clone(), payload: run.join("payload"), run: run.to_owned() };
     let contents = PayloadContents {
         repository: repository.to_owned(),
         binaries_dir: programs,

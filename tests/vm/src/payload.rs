@@ -1,14 +1,15 @@
-//! Builds the payload disk with everything that the VMs install and run: packages, binaries, CRIU and
-//! tests.
+//! Builds the payload disk with everything that the VMs install and run: packages, binaries, CRIU
+//! and tests.
 //!
-//! The files are collected in a directory, from which `mke2fs` creates a filesystem without a loop device.
-//! The VMs mount it read-only.
+//! The files are collected in a directory, from which `mke2fs` creates a filesystem without a loop
+//! device. The VMs mount it read-only.
 
-use anyhow::{Context, Result, ensure};
-use serde::Deserialize;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
 
 /// Mount point of the payload disk inside the VMs.
 pub const MOUNT: &str = "/mnt/dray";
@@ -25,7 +26,8 @@ pub struct PayloadContents {
     pub repository: PathBuf,
     /// Directory with the built binaries.
     pub binaries_dir: PathBuf,
-    /// A working CRIU installation with its libraries. The VMs have no internet access to download one.
+    /// A working CRIU installation with its libraries. The VMs have no internet access to download
+    /// one.
     pub criu: PathBuf,
     /// The test binaries to run in a VM.
     pub tests: Vec<TestBinary>,
@@ -65,7 +67,8 @@ struct Profile {
 pub fn tests_in(messages: &str) -> Result<Vec<TestBinary>> {
     let mut tests = Vec::new();
     for line in messages.lines() {
-        let message: Message = serde_json::from_str(line).context("failed to parse a cargo JSON message")?;
+        let message: Message =
+            serde_json::from_str(line).context("failed to parse a cargo JSON message")?;
         if let Message {
             executable: Some(path),
             manifest_path: Some(manifest),
@@ -75,7 +78,11 @@ pub fn tests_in(messages: &str) -> Result<Vec<TestBinary>> {
         {
             let package = manifest.parent().and_then(Path::file_name).unwrap_or_default();
             let name = format!("{}-{}", package.to_string_lossy(), target.name);
-            tests.push(TestBinary { name, path, is_helper: profile.is_none_or(|profile| !profile.test) });
+            tests.push(TestBinary {
+                name,
+                path,
+                is_helper: profile.is_none_or(|profile| !profile.test),
+            });
         }
     }
     Ok(tests)
@@ -95,7 +102,9 @@ pub fn build(contents: &PayloadContents, image: &Path) -> Result<()> {
     for test in &contents.tests {
         copy_stripped(&test.path, &at("tests").join(&test.name))?;
     }
-    for entry in fs::read_dir(contents.repository.join("target/dist")).into_iter().flatten().flatten() {
+    for entry in
+        fs::read_dir(contents.repository.join("target/dist")).into_iter().flatten().flatten()
+    {
         if entry.path().extension().is_some_and(|extension| extension == "deb") {
             copy_tree(&entry.path(), &at("packages"))?;
         }
@@ -135,8 +144,11 @@ mod tests {
 {"reason":"compiler-artifact","manifest_path":"/r/runtime/Cargo.toml","target":{"name":"lib"},"profile":{"test":false},"executable":null}
 {"reason":"compiler-artifact","manifest_path":"/r/runtime/Cargo.toml","target":{"name":"tool"},"profile":{"test":false},"executable":"/t/tool"}
 {"reason":"build-finished","success":true}"#;
-        let found: Vec<(String, bool)> =
-            tests_in(messages).unwrap().into_iter().map(|test| (test.name, test.is_helper)).collect();
+        let found: Vec<(String, bool)> = tests_in(messages)
+            .unwrap()
+            .into_iter()
+            .map(|test| (test.name, test.is_helper))
+            .collect();
         assert_eq!(found, [("runtime-life".to_owned(), false), ("runtime-tool".to_owned(), true)]);
         assert!(tests_in("no JSON").is_err());
     }

@@ -1,5 +1,5 @@
-//! The three-VM cluster tests, in run order. Each step leaves the cluster in the state that the next one
-//! needs.
+//! The three-VM cluster tests, in run order. Each step leaves the cluster in the state that the
+//! next one needs.
 
 pub mod cross_kernel;
 pub mod identity;
@@ -10,13 +10,15 @@ pub mod reboot;
 pub mod units;
 pub mod upgrade;
 
-use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
-use crate::counter::GuestCounter;
-use crate::payload::{MOUNT, TestBinary};
+use std::net::SocketAddr;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::ClientStats;
 use dray_e2e::view::Migration;
-use std::net::SocketAddr;
+
+use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
+use crate::counter::GuestCounter;
+use crate::payload::{MOUNT, TestBinary};
 
 /// The environment that all test steps share.
 #[derive(Debug)]
@@ -39,8 +41,8 @@ pub struct TestStep {
     pub run: fn(&mut VmTestEnv) -> Result<String>,
 }
 
-/// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is the one that
-/// loses power; the first time, it reboots into the newer kernel.
+/// The steps of the cluster tier, including an upgrade to a simulated next release. Machine 3 is
+/// the one that loses power; the first time, it reboots into the newer kernel.
 pub const STEPS: [TestStep; 17] = [
     TestStep { name: kernel::ENVIRONMENT_STEP, run: kernel::check_environment },
     TestStep { name: "three commands create a cluster from the packages", run: installs },
@@ -69,24 +71,34 @@ pub const STEPS: [TestStep; 17] = [
         name: "a task is pre-restored on an older and a newer kernel",
         run: cross_kernel::pre_restores_across_kernels,
     },
-    TestStep { name: "the source loses power during two migrations", run: power::source_loses_power },
+    TestStep {
+        name: "the source loses power during two migrations",
+        run: power::source_loses_power,
+    },
     TestStep { name: "the cluster recovers from a reboot of all machines", run: power::all_reboot },
-    TestStep { name: "Debian with systemd migrates, with its units' limits", run: reach::system_container },
-    TestStep { name: "a CPU baseline lets tasks migrate to an older CPU", run: reach::cpu_baseline },
+    TestStep {
+        name: "Debian with systemd migrates, with its units' limits",
+        run: reach::system_container,
+    },
+    TestStep {
+        name: "a CPU baseline lets tasks migrate to an older CPU",
+        run: reach::cpu_baseline,
+    },
     TestStep { name: "a rotation, a removal and a purge leave nothing behind", run: purges },
 ];
 
 /// The task that the steps migrate.
 pub(crate) const TASK: &str = "redis-0";
-/// Number of 1000-byte keys stored in Redis: enough to make pre-copy worthwhile, yet small enough for an
-/// emulated VM.
+/// Number of 1000-byte keys stored in Redis: enough to make pre-copy worthwhile, yet small enough
+/// for an emulated VM.
 const KEYS: u32 = 20_000;
 
 fn installs(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.install()?;
     lab.cluster.await_nodes(3)?;
     let guest = lab.cluster.guest(2)?;
-    let keys = "stat -c %a /etc/dray/node/key.pem /var/lib/dray-scheduler-key/cluster.key | sort -u";
+    let keys =
+        "stat -c %a /etc/dray/node/key.pem /var/lib/dray-scheduler-key/cluster.key | sort -u";
     ensure!(
         guest.run(keys, SHORT_TIMEOUT)? == "600\n",
         "private keys must have mode 600, found: {}",
@@ -102,7 +114,8 @@ fn installs(lab: &mut VmTestEnv) -> Result<String> {
     Ok(String::from("schedulers run unprivileged, and only their owners can read the keys"))
 }
 
-/// Removes machine 3 from the cluster, and purges the packages on machine 2 while it runs a container.
+/// Removes machine 3 from the cluster, and purges the packages on machine 2 while it runs a
+/// container.
 fn purges(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.ensure_on()?;
     let cluster = &lab.cluster;
@@ -123,14 +136,17 @@ fn purges(lab: &mut VmTestEnv) -> Result<String> {
     Ok(String::from("no file, process, mount, link or firewall table is left"))
 }
 
-/// Starts Redis with a relaxed downtime budget. An emulated VM needs seconds where real hardware needs 60 ms,
-/// so pre-copy would never meet the default budget.
+/// Starts Redis with a relaxed downtime budget. An emulated VM needs seconds where real hardware
+/// needs 60 ms, so pre-copy would never meet the default budget.
 fn starts_redis(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     cluster.ctl(&format!("image import {MOUNT}/images/redis.tar"))?;
-    let relaxed_manifest =
-        format!("sed 's/timeout: 1m/timeout: 10m\\n    downtimeBudget: 2s/' {MOUNT}/examples/redis.yaml");
-    cluster.guest(1)?.run(&format!("{relaxed_manifest} | clusterctl apply --no-wait -f -"), LONG_TIMEOUT)?;
+    let relaxed_manifest = format!(
+        "sed 's/timeout: 1m/timeout: 10m\\n    downtimeBudget: 2s/' {MOUNT}/examples/redis.yaml"
+    );
+    cluster
+        .guest(1)?
+        .run(&format!("{relaxed_manifest} | clusterctl apply --no-wait -f -"), LONG_TIMEOUT)?;
     let task = cluster.await_running(TASK, None)?;
     let fill = format!("for i = 1, {KEYS} do redis.call(\"set\", i, string.rep(\"x\", 1000)) end");
     cluster.ctl(&format!("exec {TASK} -- redis-cli eval '{fill}' 0"))?;
@@ -141,15 +157,22 @@ fn migrates_back_and_forth(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     let task = cluster.await_running(TASK, None)?;
     let away = other_than(&task.node);
-    let counter =
-        GuestCounter::start(cluster.guest(number_of(third(&task.node, away)))?, redis_address(task.ip))?;
+    let counter = GuestCounter::start(
+        cluster.guest(number_of(third(&task.node, away)))?,
+        redis_address(task.ip),
+    )?;
     let there = cluster.migrate(TASK, away)?;
     let back = cluster.migrate(TASK, &task.node)?;
     let tally = counter.stop()?;
     for migration in [&there, &back] {
         check_precopy(migration).with_context(|| migration.name.clone())?;
     }
-    Ok(format!("{}; {}; {}", migration_summary(&there), migration_summary(&back), client_summary(&tally)))
+    Ok(format!(
+        "{}; {}; {}",
+        migration_summary(&there),
+        migration_summary(&back),
+        client_summary(&tally)
+    ))
 }
 
 fn agent_restarts(lab: &mut VmTestEnv) -> Result<String> {
@@ -162,10 +185,16 @@ fn agent_restarts(lab: &mut VmTestEnv) -> Result<String> {
             &format!("systemctl kill --kill-whom=main --signal={signal} dray-node-agent"),
             SHORT_TIMEOUT,
         )?;
-        guest.run("until systemctl is-active -q dray-node-agent; do sleep 0.5; done", SHORT_TIMEOUT)?;
+        guest.run(
+            "until systemctl is-active -q dray-node-agent; do sleep 0.5; done",
+            SHORT_TIMEOUT,
+        )?;
         lab.cluster.await_running(TASK, Some(&task.node))?;
     }
-    ensure!(guest.run(init, SHORT_TIMEOUT)? == before, "container did not survive the agent restart");
+    ensure!(
+        guest.run(init, SHORT_TIMEOUT)? == before,
+        "container did not survive the agent restart"
+    );
     Ok(String::from("the container's process survived"))
 }
 
@@ -179,8 +208,8 @@ fn drains(lab: &mut VmTestEnv) -> Result<String> {
     Ok(format!("{TASK} migrated from {} to {}", before.node, after.node))
 }
 
-/// Checks that a migration pre-copied most memory using soft-dirty bits, the only tracking that the older
-/// kernel supports.
+/// Checks that a migration pre-copied most memory using soft-dirty bits, the only tracking that the
+/// older kernel supports.
 pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
     let Migration { params, rounds, memory_bytes, frozen_bytes, .. } = migration;
     ensure!(
@@ -200,7 +229,8 @@ pub(crate) fn check_precopy(migration: &Migration) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each powered-on VM runs exactly one Redis process per occurrence in `nodes`, and no others.
+/// Checks that each powered-on VM runs exactly one Redis process per occurrence in `nodes`, and no
+/// others.
 pub(crate) fn only_runs_on(cluster: &VmCluster, nodes: &[&str]) -> Result<()> {
     for machine in cluster.machines.iter().filter(|machine| machine.is_on()) {
         let expected = nodes.iter().filter(|node| **node == machine.name).count();
@@ -240,8 +270,9 @@ pub(crate) fn other_than(node: &str) -> &'static str {
 }
 
 pub(crate) fn third(one: &str, other: &str) -> &'static str {
-    let rest =
-        ["machine-1", "machine-2", "machine-3"].into_iter().find(|name| *name != one && *name != other);
+    let rest = ["machine-1", "machine-2", "machine-3"]
+        .into_iter()
+        .find(|name| *name != one && *name != other);
     rest.unwrap_or("machine-1")
 }
 

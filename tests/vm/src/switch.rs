@@ -1,15 +1,17 @@
 //! The network between the VMs: a learning Ethernet switch over Unix datagram sockets.
 //!
-//! QEMU sends each VM's frames to that VM's port. Each VM has a queue of its own, so that one that reboots and takes
-//! no frames delays no other. No traffic leaves this process and QEMU; the VMs have no other network.
+//! QEMU sends each VM's frames to that VM's port. Each VM has a queue of its own, so that one that
+//! reboots and takes no frames delays no other. No traffic leaves this process and QEMU; the VMs
+//! have no other network.
 
-use anyhow::{Context, Result};
 use std::collections::HashMap;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
+
+use anyhow::{Context, Result};
 
 /// Size of the frame buffer, larger than any MTU.
 const FRAME_BYTES: usize = 65_536;
@@ -32,7 +34,10 @@ impl NicSockets {
     /// Returns the socket paths for the VM `name`.
     #[must_use]
     pub fn of(dir: &Path, name: &str) -> NicSockets {
-        NicSockets { machine: dir.join(format!("{name}.card")), port: dir.join(format!("{name}.port")) }
+        NicSockets {
+            machine: dir.join(format!("{name}.card")),
+            port: dir.join(format!("{name}.port")),
+        }
     }
 }
 
@@ -46,7 +51,9 @@ pub fn connect(sockets: &[NicSockets]) -> Result<()> {
             .with_context(|| format!("failed to bind switch port {}", socket.port.display()))?;
         let sender = port.try_clone()?;
         let machine = socket.machine.clone();
-        std::thread::spawn(move || outbox.iter().for_each(|frame| drop(sender.send_to(&frame, &machine))));
+        std::thread::spawn(move || {
+            outbox.iter().for_each(|frame| drop(sender.send_to(&frame, &machine)))
+        });
         let queues = queues.clone();
         let table = table.clone();
         std::thread::spawn(move || forward(&port, number, &queues, &table));
@@ -76,8 +83,9 @@ fn forward(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::time::Duration;
+
+    use super::*;
 
     #[test]
     fn frames_flood_to_all_other_ports_even_if_one_is_stuck() {

@@ -1,12 +1,13 @@
-//! Converts a Compose service's container settings to manifest fields: image, command, limits, privileges and
-//! health check.
+//! Converts a Compose service's container settings to manifest fields: image, command, limits,
+//! privileges and health check.
+
+use std::time::Duration;
 
 use super::build_context::build_context;
 use super::units::{self, Converter};
 use super::{Context, ConvertStep, Service, copy_fields, mounts, objects, ports, sanitize_name};
 use crate::node::{Node, Result};
 use crate::{ImageBuild, Variables};
-use std::time::Duration;
 
 pub(super) const STEPS: &[ConvertStep] = &[
     image,
@@ -26,8 +27,8 @@ pub(super) const STEPS: &[ConvertStep] = &[
     hooks,
 ];
 
-/// Compose keys that map directly to one manifest field. If two keys map to the same field, the later one
-/// wins.
+/// Compose keys that map directly to one manifest field. If two keys map to the same field, the
+/// later one wins.
 const PLAIN_KEYS: &[(&str, &str, Converter)] = &[
     ("working_dir", "workingDir", units::text),
     ("hostname", "hostname", units::text),
@@ -63,8 +64,8 @@ const PULL_POLICIES: [(&str, &str); 8] = [
 
 /// Docker's default `interval` and `timeout` for a health check.
 const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum health check start period. Dray stops unhealthy containers but Docker never does, so many Compose
-/// files give a database too little time to start.
+/// Minimum health check start period. Dray stops unhealthy containers but Docker never does, so
+/// many Compose files give a database too little time to start.
 const START_PERIOD_MIN: Duration = Duration::from_secs(300);
 /// Maximum `failureThreshold` of a probe.
 const FAILURE_THRESHOLD_MAX: u64 = 100;
@@ -75,9 +76,8 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let image = match (node.find("image"), node.find("build")) {
         (Some(image), _) => image.with_text(image.text()?),
         // Images have no namespace.
-        (None, Some(build)) => {
-            build.with_text(sanitize_name(&format!("{}-{}", cx.merged.name, service.name)) + ":latest")
-        }
+        (None, Some(build)) => build
+            .with_text(sanitize_name(&format!("{}-{}", cx.merged.name, service.name)) + ":latest"),
         (None, None) => return Err(node.diagnostic("either `image` or `build` is required")),
     };
     to.set("image", image.clone());
@@ -86,8 +86,11 @@ fn image(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
         cx.builds.push(ImageBuild { always, ..build(written, image.text()?)? });
         to.set("imagePullPolicy", written.with_text("never"));
     } else if let Some(policy) = node.find("pull_policy") {
-        let word =
-            if policy.text()?.starts_with("every_") { "always" } else { policy.choice(&PULL_POLICIES)? };
+        let word = if policy.text()?.starts_with("every_") {
+            "always"
+        } else {
+            policy.choice(&PULL_POLICIES)?
+        };
         to.set("imagePullPolicy", policy.with_text(word));
     }
     Ok(())
@@ -131,11 +134,13 @@ fn command(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
 
 fn plain_keys(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     copy_fields(service.node, to, PLAIN_KEYS)?;
-    // In Docker a limit reserves nothing. In a manifest the request defaults to the limit, so set a minimal
-    // request.
+    // In Docker a limit reserves nothing. In a manifest the request defaults to the limit, so set a
+    // minimal request.
     for (resource, least) in [("cpu", "1m"), ("memory", "4Mi")] {
         let request = format!("resources.requests.{resource}");
-        if let (Some(limit), None) = (to.find(&format!("resources.limits.{resource}")), to.find(&request)) {
+        if let (Some(limit), None) =
+            (to.find(&format!("resources.limits.{resource}")), to.find(&request))
+        {
             to.set(&request, limit.with_text(least));
         }
     }
@@ -147,8 +152,8 @@ fn open_files(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
     copy_fields(service.node, to, &[("ulimits.nofile", "ulimits.nofile", hard)])
 }
 
-/// Converts `blkio_config` rates to limits on the service's volumes. Device paths are ignored because tasks
-/// migrate between nodes.
+/// Converts `blkio_config` rates to limits on the service's volumes. Device paths are ignored
+/// because tasks migrate between nodes.
 fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let table: [(&str, &str, Converter); 4] = [
         ("device_read_bps", "ioLimits.readBps", units::bytes),
@@ -157,9 +162,14 @@ fn io_limits(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Resu
         ("device_write_iops", "ioLimits.writeIops", units::limit),
     ];
     for (key, field, unit) in table {
-        let [first, others @ ..] = service.node.items_at(&format!("blkio_config.{key}"))? else { continue };
+        let [first, others @ ..] = service.node.items_at(&format!("blkio_config.{key}"))? else {
+            continue;
+        };
         if to.items_at("volumes")?.is_empty() {
-            cx.report.warn(first, "ignored: I/O limits apply only to volumes, and this service has none");
+            cx.report.warn(
+                first,
+                "ignored: I/O limits apply only to volumes, and this service has none",
+            );
             continue;
         }
         copy_fields(first, to, &[("rate", field, unit)])?;
@@ -179,7 +189,9 @@ fn security_options(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
             (_, "unconfined" | "disable") => {
                 cx.report.warn(option, "ignored: container confinement cannot be disabled")
             }
-            _ => cx.report.error(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
+            _ => cx
+                .report
+                .error(option, "not supported: custom seccomp, AppArmor and SELinux profiles"),
         }
     }
     Ok(())
@@ -206,7 +218,8 @@ fn namespaces(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Resu
 
 fn sysctls(cx: &mut Context<'_>, service: &Service<'_>, _: &mut Node) -> Result {
     for (name, value) in service.node.entries_at("sysctls")? {
-        let only_tunes = ["net.core.", "net.ipv4.tcp_", "net.ipv6.", "net.ipv4.ip_unprivileged_port_start"];
+        let only_tunes =
+            ["net.core.", "net.ipv4.tcp_", "net.ipv6.", "net.ipv4.ip_unprivileged_port_start"];
         if only_tunes.iter().any(|start| name.starts_with(start)) {
             cx.report.warn(value, "ignored: sysctls cannot be set per task")
         } else {
@@ -222,7 +235,8 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
         _ if check.is_on("disable")? => None,
         Some(test) => health_command(test)?,
         None => {
-            cx.report.warn(check, "ignored: without `test`, the image's health check is used unchanged");
+            cx.report
+                .warn(check, "ignored: without `test`, the image's health check is used unchanged");
             return Ok(());
         }
     };
@@ -235,14 +249,18 @@ fn health(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result 
 
 /// Returns the health check command, or `None` if the check is disabled.
 fn hooks(_: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
-    for (key, field) in
-        [("post_start", "lifecycle.postStart.exec.command"), ("pre_stop", "lifecycle.preStop.exec.command")]
-    {
+    for (key, field) in [
+        ("post_start", "lifecycle.postStart.exec.command"),
+        ("pre_stop", "lifecycle.preStop.exec.command"),
+    ] {
         match service.node.items_at(key)? {
             [] => {}
-            [hook] => to.set(field, hook.with_texts(units::command_args(hook.required("command")?)?)),
+            [hook] => {
+                to.set(field, hook.with_texts(units::command_args(hook.required("command")?)?))
+            }
             [_, second, ..] => {
-                return Err(second.diagnostic("not supported: a second hook; join the commands with `sh -c`"));
+                return Err(second
+                    .diagnostic("not supported: a second hook; join the commands with `sh -c`"));
             }
         }
     }
@@ -266,16 +284,20 @@ fn health_command(test: &Node) -> Result<Option<Node>> {
 }
 
 fn probe(check: &Node, command: Node) -> Result<Node> {
-    let time = |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
+    let time =
+        |key| Ok(check.find(key).map(units::duration).transpose()?.filter(|time| !time.is_zero()));
     let interval = time("interval")?.unwrap_or(DEFAULT_HEALTH_INTERVAL);
     let timeout = time("timeout")?;
-    // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the configured
-    // timeout.
+    // A probe's timeout can't exceed its interval, so raise the interval rather than shorten the
+    // configured timeout.
     let every = interval.max(timeout.unwrap_or_default());
     let mut probe = check.with_keys(&[]);
     probe.set("exec.command", command);
     probe.set("interval", units::with_time(check, every));
-    probe.set("timeout", units::with_time(check, timeout.unwrap_or(DEFAULT_HEALTH_INTERVAL).min(every)));
+    probe.set(
+        "timeout",
+        units::with_time(check, timeout.unwrap_or(DEFAULT_HEALTH_INTERVAL).min(every)),
+    );
     probe.set(
         "startPeriod",
         units::with_time(check, time("start_period")?.unwrap_or_default().max(START_PERIOD_MIN)),

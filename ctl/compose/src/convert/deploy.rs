@@ -1,10 +1,11 @@
-//! Converts a Compose service's workload settings to manifest fields: replicas, placement, restart policy and
-//! update policy.
+//! Converts a Compose service's workload settings to manifest fields: replicas, placement, restart
+//! policy and update policy.
+
+use std::time::Duration;
 
 use super::{Context, ConvertStep, Service, copy_fields, units};
 use crate::PROJECT_LABEL;
 use crate::node::{Node, Result};
-use std::time::Duration;
 
 pub(super) const STEPS: &[ConvertStep] = &[kind, update, restart, stop, placement];
 
@@ -16,16 +17,18 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let modes = [("replicated", "service"), ("global", "daemon"), ("replicated-job", "job")];
     let kind = match node.find("deploy.mode").map_or(Ok("service"), |mode| mode.choice(&modes))? {
         "daemon" if service.runs_to_completion => {
-            return Err(
-                node.diagnostic("not supported: another service waits for this global service to complete")
-            );
+            return Err(node.diagnostic(
+                "not supported: another service waits for this global service to complete",
+            ));
         }
         _ if service.runs_to_completion => "job",
         kind => kind,
     };
     spec.set("type", node.with_text(kind));
     if let Some(replicas) = node.find("deploy.replicas").or(node.find("scale")) {
-        for field in if kind == "job" { &["job.completions", "job.parallelism"][..] } else { &["replicas"] } {
+        for field in
+            if kind == "job" { &["job.completions", "job.parallelism"][..] } else { &["replicas"] }
+        {
             spec.set(field, units::number(replicas)?);
         }
     }
@@ -35,17 +38,20 @@ fn kind(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
 fn update(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Result {
     let Some(config) = service.node.find("deploy.update_config") else { return Ok(()) };
     let times = ["delay", "monitor"].into_iter().filter_map(|key| config.find(key));
-    if let Some(longest) = times.map(units::duration).collect::<Result<Vec<_>>>()?.into_iter().max() {
+    if let Some(longest) = times.map(units::duration).collect::<Result<Vec<_>>>()?.into_iter().max()
+    {
         spec.set("update.minReady", units::with_time(config, longest));
     }
     let at_once = |node: &Node| {
         Ok(node.with_plain(Some(node.number()?).filter(|count| *count > 0).unwrap_or(ALL_AT_ONCE)))
     };
     let order = |node: &Node| {
-        Ok(node.with_text(node.choice(&[("stop-first", "stopFirst"), ("start-first", "startFirst")])?))
+        Ok(node
+            .with_text(node.choice(&[("stop-first", "stopFirst"), ("start-first", "startFirst")])?))
     };
-    let action =
-        |node: &Node| Ok(node.with_text(node.choice(&[("rollback", "rollback"), ("pause", "pause")])?));
+    let action = |node: &Node| {
+        Ok(node.with_text(node.choice(&[("rollback", "rollback"), ("pause", "pause")])?))
+    };
     copy_fields(
         config,
         spec,
@@ -62,17 +68,22 @@ fn restart(_: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Resul
     let policy = match (node.find("deploy.restart_policy"), node.find("restart")) {
         (Some(policy), _) => long_restart(policy)?,
         (None, Some(word)) => short_restart(word)?,
-        (None, None) if spec.text_at("type")? == Some("job") => node.with_keys(&[("mode", "never")]),
-        // Docker wouldn't restart the container. But Dray stops unhealthy containers, which must then be
-        // restarted.
-        (None, None) if node.find("healthcheck.test").is_some() => node.with_keys(&[("mode", "always")]),
+        (None, None) if spec.text_at("type")? == Some("job") => {
+            node.with_keys(&[("mode", "never")])
+        }
+        // Docker wouldn't restart the container. But Dray stops unhealthy containers, which must
+        // then be restarted.
+        (None, None) if node.find("healthcheck.test").is_some() => {
+            node.with_keys(&[("mode", "always")])
+        }
         (None, None) => node.with_keys(&[("mode", "onFailure")]),
     };
     spec.set("template.restart", policy);
     Ok(())
 }
 
-/// Converts Compose's short `restart` syntax, such as `always` or `on-failure:3`, to a restart policy.
+/// Converts Compose's short `restart` syntax, such as `always` or `on-failure:3`, to a restart
+/// policy.
 fn short_restart(node: &Node) -> Result<Node> {
     let modes = [
         ("no", "never"),
@@ -99,8 +110,9 @@ fn long_restart(node: &Node) -> Result<Node> {
     ];
     let mode = node.find("condition").map_or(Ok("always"), |word| word.choice(&modes))?;
     let mut policy = node.with_keys(&[("mode", mode)]);
-    let delay =
-        |node: &Node| Ok(units::with_time(node, units::duration(node)?.max(Duration::from_millis(100))));
+    let delay = |node: &Node| {
+        Ok(units::with_time(node, units::duration(node)?.max(Duration::from_millis(100))))
+    };
     copy_fields(
         node,
         &mut policy,
@@ -144,11 +156,12 @@ fn placement(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> Re
     Ok(())
 }
 
-/// Copies a Compose service's labels to the workload, skipping those that are invalid in Dray. Most of those
-/// configure tools that query the Docker API, such as Traefik.
+/// Copies a Compose service's labels to the workload, skipping those that are invalid in Dray. Most
+/// of those configure tools that query the Docker API, such as Traefik.
 pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut Node) -> Result {
-    let fits =
-        |text: &str| text.len() <= 63 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    let fits = |text: &str| {
+        text.len() <= 63 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    };
     for (name, node) in
         service.node.entries_at("labels")?.iter().chain(service.node.entries_at("deploy.labels")?)
     {
@@ -160,7 +173,8 @@ pub(super) fn labels(cx: &mut Context<'_>, service: &Service<'_>, labels: &mut N
         } else {
             cx.report.warn(
                 node,
-                "ignored: label keys and values must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'",
+                "ignored: label keys and values must be at most 63 characters of a-z, A-Z, 0-9, \
+                 '-', '_' and '.'",
             );
         }
     }

@@ -1,8 +1,9 @@
 //! Groups Compose services into workloads.
 //!
-//! A volume or network interface belongs to a single task, so services that share one become containers of
-//! the same task. Every other service forms its own group. Grouping considers the services of all profiles:
-//! if workload names depended on `--profile`, a volume would have to move between workloads.
+//! A volume or network interface belongs to a single task, so services that share one become
+//! containers of the same task. Every other service forms its own group. Grouping considers the
+//! services of all profiles: if workload names depended on `--profile`, a volume would have to move
+//! between workloads.
 
 use super::services::{Service, topological_sort};
 use super::{ports, sanitize_name};
@@ -30,12 +31,14 @@ pub(super) struct ServiceGroup<'a> {
     pub(super) members: Vec<&'a Service<'a>>,
 }
 
-/// Partitions the Compose services into groups that each become one workload, returned in dependency order.
+/// Partitions the Compose services into groups that each become one workload, returned in
+/// dependency order.
 pub(super) fn all<'a>(services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a>>> {
     let mut sets: Vec<Vec<usize>> = Vec::new();
     for (at, service) in services.iter().enumerate() {
-        let joined = sets
-            .extract_if(.., |set| set.iter().any(|earlier| must_share_task(service, &services[*earlier])));
+        let joined = sets.extract_if(.., |set| {
+            set.iter().any(|earlier| must_share_task(service, &services[*earlier]))
+        });
         let mut set: Vec<usize> = joined.flatten().chain([at]).collect();
         set.sort_unstable();
         sets.push(set);
@@ -48,8 +51,8 @@ pub(super) fn all<'a>(services: &'a [Service<'a>]) -> Result<Vec<ServiceGroup<'a
     topological_sort(groups.collect(), ServiceGroup::dependency_on, |cycle| {
         let names: Vec<_> = cycle.iter().map(|group| group.names().join("+")).collect();
         format!(
-            "dependency cycle between services that must start together because they share a volume or network interface: {}; \
-            remove one dependency",
+            "dependency cycle between services that must start together because they share a \
+             volume or network interface: {}; remove one dependency",
             names.join(" -> ")
         )
     })
@@ -69,7 +72,8 @@ fn must_share_task(service: &Service<'_>, earlier: &Service<'_>) -> bool {
 /// Picks the Compose service that gives a workload its name and policies: the first one, preferring
 /// long-running services and then those without a profile.
 fn primary_service<'a>(services: impl Iterator<Item = &'a Service<'a>>) -> Option<&'a Service<'a>> {
-    services.min_by_key(|service| (service.runs_to_completion, service.node.find("profiles").is_some()))
+    services
+        .min_by_key(|service| (service.runs_to_completion, service.node.find("profiles").is_some()))
 }
 
 impl<'a> ServiceGroup<'a> {
@@ -77,8 +81,8 @@ impl<'a> ServiceGroup<'a> {
         self.members.iter().copied().filter(|service| service.is_active)
     }
 
-    /// Returns the Compose service whose restart, update and placement policies apply to the whole workload,
-    /// or `None` if the active profiles enable none of the workload's services.
+    /// Returns the Compose service whose restart, update and placement policies apply to the whole
+    /// workload, or `None` if the active profiles enable none of the workload's services.
     pub(super) fn main(&self) -> Option<&'a Service<'a>> {
         primary_service(self.active())
     }
@@ -87,7 +91,8 @@ impl<'a> ServiceGroup<'a> {
         self.active().find(|service| service.name == name)
     }
 
-    /// Whether `service` becomes an init container, which runs to completion before the others start.
+    /// Whether `service` becomes an init container, which runs to completion before the others
+    /// start.
     pub(super) fn is_init(&self, service: &Service<'_>) -> bool {
         service.runs_to_completion && !(self.is_job() && self.names().last() == Some(&service.name))
     }
@@ -96,23 +101,27 @@ impl<'a> ServiceGroup<'a> {
     pub(super) fn is_awaited(&self, service: &Service<'_>) -> bool {
         let mut needs = self.active().flat_map(|other| &other.dependencies);
         !service.runs_to_completion
-            && needs.any(|need| need.on == service.name && need.condition == DependencyCondition::Healthy)
+            && needs.any(|need| {
+                need.on == service.name && need.condition == DependencyCondition::Healthy
+            })
     }
 
-    /// Returns the enabled Compose services in the order of the manifest's container list. A task's first
-    /// container starts last, so if one service waits for another, the last long-running one moves to the
-    /// front.
+    /// Returns the enabled Compose services in the order of the manifest's container list. A task's
+    /// first container starts last, so if one service waits for another, the last long-running one
+    /// moves to the front.
     pub(super) fn containers(&self) -> Vec<&'a Service<'a>> {
         let mut all: Vec<_> = self.active().collect();
         let has_order = all.iter().any(|service| self.is_awaited(service));
-        if let Some(last) = all.iter().rposition(|service| !service.runs_to_completion).filter(|_| has_order)
+        if let Some(last) =
+            all.iter().rposition(|service| !service.runs_to_completion).filter(|_| has_order)
         {
             all[..=last].rotate_right(1);
         }
         all
     }
 
-    /// Returns the dependencies (`depends_on`) of this group of Compose services on other workloads.
+    /// Returns the dependencies (`depends_on`) of this group of Compose services on other
+    /// workloads.
     pub(super) fn needs(&self, groups: &[ServiceGroup<'_>]) -> Vec<WorkloadDependency> {
         let outside = self
             .active()
@@ -123,35 +132,47 @@ impl<'a> ServiceGroup<'a> {
             // A task is ready only when its init containers have succeeded.
             let is_init = need.condition == DependencyCondition::Completed && !other.is_job();
             let condition = if is_init { DependencyCondition::Healthy } else { need.condition };
-            Some(WorkloadDependency { workload: other.name.clone(), condition, required: need.required })
+            Some(WorkloadDependency {
+                workload: other.name.clone(),
+                condition,
+                required: need.required,
+            })
         });
         needs.collect()
     }
 
-    /// Reports the Compose settings that are ignored or unsupported because this group's services share one
-    /// workload spec.
+    /// Reports the Compose settings that are ignored or unsupported because this group's services
+    /// share one workload spec.
     pub(super) fn check(&self, main: &Service<'_>, spec: &Node, report: &mut Diagnostics) {
         let replicas = spec.find("replicas").or(spec.find("job.completions"));
         if replicas.is_some_and(|replicas| replicas.number().is_ok_and(|count| count > 1)) {
-            for mount in
-                self.active().flat_map(|service| &service.mounts).filter(|mount| mount.is_named_volume())
+            for mount in self
+                .active()
+                .flat_map(|service| &service.mounts)
+                .filter(|mount| mount.is_named_volume())
             {
                 report.error(
                     mount.node,
-                    "not supported: replicas cannot share a volume; specify only the container path to give \
-                each replica its own, or mount a shared host directory (see docs/data.md)",
+                    "not supported: replicas cannot share a volume; specify only the container \
+                     path to give each replica its own, or mount a shared host directory (see \
+                     docs/data.md)",
                 );
             }
         }
         for service in self.active().filter(|service| service.name != main.name) {
             report.warn(service.node, format!(
-                "runs as a container of workload/{} because they share a volume or namespace; the containers share one IP \
-                address and cannot listen on the same port", self.name));
+                "runs as a container of workload/{} because they share a volume or namespace; the \
+                 containers share one IP address and cannot listen on the same port", self.name));
             for key in TASK_LEVEL_KEYS.iter().filter(|_| !service.runs_to_completion) {
-                if let Some(own) = service.node.find(key).filter(|own| Some(*own) != main.node.find(key)) {
+                if let Some(own) =
+                    service.node.find(key).filter(|own| Some(*own) != main.node.find(key))
+                {
                     report.warn(
                         own,
-                        format!("ignored: the setting of service {} applies to the whole task", main.name),
+                        format!(
+                            "ignored: the setting of service {} applies to the whole task",
+                            main.name
+                        ),
                     );
                 }
             }

@@ -1,13 +1,14 @@
-//! Every key of the Compose specification and how it is handled. `docs/compose.md` has the same lists.
+//! Every key of the Compose specification and how it is handled. `docs/compose.md` has the same
+//! lists.
 //!
-//! A key is *ignored*, with a warning, if applications behave the same without it. It is *rejected* if they
-//! would lose data, a security protection or a required feature.
+//! A key is *ignored*, with a warning, if applications behave the same without it. It is *rejected*
+//! if they would lose data, a security protection or a required feature.
 
 use crate::node::{Node, Result, Value, suggestion};
 use crate::report::Diagnostics;
 
-/// Compose keys that are converted to manifest fields or have no runtime effect, by section. `*` matches any
-/// list item or name.
+/// Compose keys that are converted to manifest fields or have no runtime effect, by section. `*`
+/// matches any list item or name.
 const SUPPORTED: &[(&str, &str)] = &[
     ("", "version name services networks volumes secrets configs"),
     ("networks.*", "name driver external internal attachable labels enable_ipv4"),
@@ -16,11 +17,12 @@ const SUPPORTED: &[(&str, &str)] = &[
     ("configs.*", "name file environment content external labels"),
     (
         "service",
-        "attach blkio_config build cap_add cap_drop command configs container_name cpus depends_on deploy entrypoint env_file \
-         environment expose extends external_links extra_hosts healthcheck hostname image init ipc labels links mem_limit \
-         mem_reservation network_mode networks pid pids_limit ports post_start pre_stop profiles pull_policy read_only restart scale secrets \
-         security_opt shm_size stdin_open stop_grace_period stop_signal sysctls tmpfs tty ulimits user volumes \
-         volumes_from working_dir",
+        "attach blkio_config build cap_add cap_drop command configs container_name cpus \
+         depends_on deploy entrypoint env_file environment expose extends external_links \
+         extra_hosts healthcheck hostname image init ipc labels links mem_limit mem_reservation \
+         network_mode networks pid pids_limit ports post_start pre_stop profiles pull_policy \
+         read_only restart scale secrets security_opt shm_size stdin_open stop_grace_period \
+         stop_signal sysctls tmpfs tty ulimits user volumes volumes_from working_dir",
     ),
     ("service.build", "context dockerfile dockerfile_inline args target"),
     ("service.configs.*", "source target uid gid mode"),
@@ -48,8 +50,8 @@ const SUPPORTED: &[(&str, &str)] = &[
     ("service.deploy.placement", "constraints"),
 ];
 
-/// A table of ignored or rejected Compose keys. Each row has the section, the space-separated keys, and the
-/// reason shown to the user.
+/// A table of ignored or rejected Compose keys. Each row has the section, the space-separated keys,
+/// and the reason shown to the user.
 type Reasons = &'static [(&'static str, &'static str, &'static str)];
 
 const IGNORED: Reasons = &[
@@ -68,19 +70,21 @@ const IGNORED: Reasons = &[
     ),
     (
         "service",
-        "cpu_count cpu_percent cpu_period cpu_quota cpu_shares cpuset mem_swappiness memswap_limit \
-         oom_kill_disable oom_score_adj storage_opt",
+        "cpu_count cpu_percent cpu_period cpu_quota cpu_shares cpuset mem_swappiness \
+         memswap_limit oom_kill_disable oom_score_adj storage_opt",
         "the supported limits are `cpus`, `mem_limit`, `pids_limit` and `blkio_config`",
     ),
     ("service.blkio_config", "weight weight_device", "only I/O rate limits are supported"),
     (
         "service.ulimits",
-        "as core cpu data fsize locks memlock msgqueue nice nproc rss rtprio rttime sigpending stack",
+        "as core cpu data fsize locks memlock msgqueue nice nproc rss rtprio rttime sigpending \
+         stack",
         "only `nofile` can be set",
     ),
     (
         "service.build",
-        "cache_from cache_to extra_hosts isolation labels network no_cache platforms provenance pull sbom shm_size tags ulimits",
+        "cache_from cache_to extra_hosts isolation labels network no_cache platforms provenance \
+         pull sbom shm_size tags ulimits",
         "the image is built without this option",
     ),
     ("service.depends_on.*", "restart", "a service is not restarted when a dependency is updated"),
@@ -90,9 +94,17 @@ const IGNORED: Reasons = &[
         "a task has one network interface",
     ),
     ("service.volumes.*.tmpfs", "mode", "only the size of a tmpfs can be set"),
-    ("service.deploy", "endpoint_mode", "a service name resolves to one service IP for all its tasks"),
+    (
+        "service.deploy",
+        "endpoint_mode",
+        "a service name resolves to one service IP for all its tasks",
+    ),
     ("service.deploy", "rollback_config", "rollbacks use `update_config`"),
-    ("service.deploy.update_config", "max_failure_ratio", "an update fails as soon as one task fails"),
+    (
+        "service.deploy.update_config",
+        "max_failure_ratio",
+        "an update fails as soon as one task fails",
+    ),
     ("service.deploy.restart_policy", "window", "every restart counts toward `max_attempts`"),
     (
         "service.deploy.placement",
@@ -103,7 +115,8 @@ const IGNORED: Reasons = &[
 
 const AS_CONTAINER: &str = "a hook has the user, directory and environment of its container";
 const NO_DEVICES: &str = "host devices cannot be migrated with a container";
-const NO_STATIC_ADDRESSES: &str = "addresses are assigned by the cluster; connect to the service by name";
+const NO_STATIC_ADDRESSES: &str =
+    "addresses are assigned by the cluster; connect to the service by name";
 const NO_PLUGINS: &str = "Dray has no Docker API or Docker plugins";
 
 const REFUSED: Reasons = &[
@@ -115,9 +128,17 @@ const REFUSED: Reasons = &[
     ),
     ("secrets.*", "driver driver_opts template_driver", NO_PLUGINS),
     ("configs.*", "template_driver", NO_PLUGINS),
-    ("service", "privileged", "containers cannot be privileged; add single capabilities with `cap_add`"),
+    (
+        "service",
+        "privileged",
+        "containers cannot be privileged; add single capabilities with `cap_add`",
+    ),
     ("service", "devices device_cgroup_rules gpus", NO_DEVICES),
-    ("service", "cgroup cgroup_parent userns_mode uts", "each task has its own namespaces and cgroup"),
+    (
+        "service",
+        "cgroup cgroup_parent userns_mode uts",
+        "each task has its own namespaces and cgroup",
+    ),
     ("service", "cpu_rt_period cpu_rt_runtime", "Dray has no real-time scheduling"),
     ("service", "credential_spec models provider runtime use_api_socket", NO_PLUGINS),
     ("service", "group_add", "set `user: UID:GID`, or add the user to the group in the image"),
@@ -129,10 +150,22 @@ const REFUSED: Reasons = &[
         "additional_contexts entitlements privileged secrets ssh",
         "build the image separately and reference it with `image`",
     ),
-    ("service.networks.*", "ipv4_address ipv6_address link_local_ips mac_address", NO_STATIC_ADDRESSES),
+    (
+        "service.networks.*",
+        "ipv4_address ipv6_address link_local_ips mac_address",
+        NO_STATIC_ADDRESSES,
+    ),
     ("service.volumes.*", "image", "copy the files into the service's own image"),
-    ("service.volumes.*.bind", "propagation recursive", "host submounts are not visible in containers"),
-    ("service.volumes.*.volume", "subpath", "a volume is mounted as a whole; use one for each directory"),
+    (
+        "service.volumes.*.bind",
+        "propagation recursive",
+        "host submounts are not visible in containers",
+    ),
+    (
+        "service.volumes.*.volume",
+        "subpath",
+        "a volume is mounted as a whole; use one for each directory",
+    ),
     ("service.deploy.resources.reservations", "devices generic_resources", NO_DEVICES),
 ];
 
@@ -140,10 +173,14 @@ const REFUSED: Reasons = &[
 pub(super) fn check_project(root: &Node, report: &mut Diagnostics) -> Result {
     check(root, "", report);
     for (section, usual) in [("networks", &["bridge", "overlay"][..]), ("volumes", &["local"])] {
-        for driver in root.entries_at(section)?.iter().filter_map(|(_, definition)| definition.find("driver"))
+        for driver in
+            root.entries_at(section)?.iter().filter_map(|(_, definition)| definition.find("driver"))
         {
             if !usual.contains(&driver.text()?) {
-                report.error(driver, format!("not supported: custom drivers for {section}; remove `driver`"));
+                report.error(
+                    driver,
+                    format!("not supported: custom drivers for {section}; remove `driver`"),
+                );
             }
         }
     }
@@ -168,7 +205,9 @@ fn check(node: &Node, section: &str, report: &mut Diagnostics) {
             }
         }
         (Value::List(items), None) => items.iter().for_each(|item| check(item, &each, report)),
-        (Value::Map(entries), None) => entries.iter().for_each(|(_, value)| check(value, &each, report)),
+        (Value::Map(entries), None) => {
+            entries.iter().for_each(|(_, value)| check(value, &each, report))
+        }
         (Value::Null | Value::Plain(_) | Value::Text(_), None) => {}
     }
 }
@@ -177,7 +216,8 @@ fn check(node: &Node, section: &str, report: &mut Diagnostics) {
 fn report_unconverted(section: &str, key: &str, value: &Node, report: &mut Diagnostics) {
     let rows = |table: Reasons| table.iter().filter(move |(known, ..)| *known == section);
     let reason = |table| rows(table).find(|(_, keys, _)| has(keys, key)).map(|(.., reason)| reason);
-    let asks_nothing = matches!(value.flag(), Ok(false)) || value.items().is_ok_and(<[Node]>::is_empty);
+    let asks_nothing =
+        matches!(value.flag(), Ok(false)) || value.items().is_ok_and(<[Node]>::is_empty);
     match (reason(IGNORED), reason(REFUSED)) {
         (None, None) => {
             let lists = supported_keys(section)

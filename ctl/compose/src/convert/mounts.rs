@@ -1,14 +1,15 @@
-//! Converts a Compose service's `volumes` and `tmpfs`. Tasks don't run on the machine that has the Compose
-//! file, so a bind mount becomes a volume, a Config or Secret, or a host path, depending on what its source
-//! path is.
+//! Converts a Compose service's `volumes` and `tmpfs`. Tasks don't run on the machine that has the
+//! Compose file, so a bind mount becomes a volume, a Config or Secret, or a host path, depending on
+//! what its source path is.
 
 mod bind_files;
+
+use std::path::{Path, PathBuf};
 
 use super::build_context::build_context;
 use super::{Context, Service, copy_fields, is_external, sanitize_name, units};
 use crate::node::{Node, Result};
 use crate::read::merge;
-use std::path::{Path, PathBuf};
 
 /// Node disk space reserved for a volume that has no explicit size.
 const DEFAULT_RESERVE: &str = "256Mi";
@@ -27,16 +28,17 @@ enum MountSource<'a> {
     /// A named volume, defined in the Compose file's top-level `volumes`.
     Named(&'a str),
     Anonymous,
-    /// A bind mount of a missing or empty directory in the Compose project. Assumed to be a data directory
-    /// and converted to a volume.
+    /// A bind mount of a missing or empty directory in the Compose project. Assumed to be a data
+    /// directory and converted to a volume.
     Empty(PathBuf),
-    /// A bind mount of a file or directory in the Compose project. Its contents are copied into a Config or
-    /// Secret.
+    /// A bind mount of a file or directory in the Compose project. Its contents are copied into a
+    /// Config or Secret.
     Files(PathBuf),
-    /// A bind mount of the directory that the service's container image is built from. It is ignored with a
-    /// warning.
+    /// A bind mount of the directory that the service's container image is built from. It is
+    /// ignored with a warning.
     BuildContext,
-    /// A bind mount of an absolute path outside the Compose project, treated as a host path on the node.
+    /// A bind mount of an absolute path outside the Compose project, treated as a host path on the
+    /// node.
     HostPath(PathBuf),
     Tmpfs,
 }
@@ -85,11 +87,15 @@ pub(super) fn inherited<'a>(service: &Service<'a>, all: &[Service<'a>]) -> Resul
         let theirs = all.iter().filter(|other| other.name == name).flat_map(|other| &other.mounts);
         if theirs.clone().next().is_none() {
             return Err(from.diagnostic(format!(
-                "service {name:?} not found or has no `volumes`; volumes declared only by an image cannot be shared"
+                "service {name:?} not found or has no `volumes`; volumes declared only by an \
+                 image cannot be shared"
             )));
         }
-        let free = theirs.filter(|mount| service.mounts.iter().all(|own| own.target != mount.target));
-        found.extend(free.map(|mount| Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() }));
+        let free =
+            theirs.filter(|mount| service.mounts.iter().all(|own| own.target != mount.target));
+        found.extend(
+            free.map(|mount| Mount { read_only: mount.read_only || mode == "ro", ..mount.clone() }),
+        );
     }
     Ok(found)
 }
@@ -154,7 +160,8 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     }
     if let Some(outer) = around.find(|outer| outer.is_volume()) {
         return Err(node.diagnostic(format!(
-            "not supported: nested volumes; remove this entry to store these files in the volume at {}",
+            "not supported: nested volumes; remove this entry to store these files in the volume \
+             at {}",
             outer.target
         )));
     }
@@ -177,8 +184,8 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     if !matches!(mount.source, MountSource::Empty(_)) && !node.is_on("volume.nocopy")? {
         volume.set("fromImage", node.with_plain(true));
     }
-    // Docker reserves no disk space for a volume, so reserve little. An explicit size is reserved in full, as
-    // in a manifest.
+    // Docker reserves no disk space for a volume, so reserve little. An explicit size is reserved
+    // in full, as in a manifest.
     if definition.find("x-dray.size").is_none() {
         volume.set("reserve", node.with_text(DEFAULT_RESERVE));
     }
@@ -192,18 +199,21 @@ fn volume(cx: &mut Context<'_>, service: &Service<'_>, mount: &Mount<'_>, to: &m
     Ok(())
 }
 
-/// Returns the name of the volume that replaces a bind-mounted directory. The name stays the same if the
-/// Compose project's directory is moved.
+/// Returns the name of the volume that replaces a bind-mounted directory. The name stays the same
+/// if the Compose project's directory is moved.
 fn directory_name(mount: &Mount<'_>, path: &Path) -> Result<String> {
     let source = mount.node.required("source")?;
-    let names_a_file =
-        |path: &Path| path.extension().is_some_and(|ending| ending != "d") || path.ends_with(".env");
+    let names_a_file = |path: &Path| {
+        path.extension().is_some_and(|ending| ending != "d") || path.ends_with(".env")
+    };
     if !path.exists() && names_a_file(path) && names_a_file(Path::new(mount.target)) {
-        return Err(
-            source.diagnostic(format!("{} not found; create the file or an empty directory", source.text()?))
-        );
+        return Err(source.diagnostic(format!(
+            "{} not found; create the file or an empty directory",
+            source.text()?
+        )));
     }
-    let relative = path.strip_prefix(&source.location.file.dir).unwrap_or(Path::new(source.text()?));
+    let relative =
+        path.strip_prefix(&source.location.file.dir).unwrap_or(Path::new(source.text()?));
     Ok(sanitize_name(&format!("dir-{}", relative.display())))
 }
 
@@ -214,26 +224,32 @@ fn host_path(cx: &mut Context<'_>, mount: &Mount<'_>, path: &str, to: &mut Node)
         return Ok(());
     }
     if path.ends_with(".sock") {
-        return Err(
-            node.diagnostic("not supported: host sockets cannot be mounted, and Dray has no Docker API")
-        );
+        return Err(node.diagnostic(
+            "not supported: host sockets cannot be mounted, and Dray has no Docker API",
+        ));
     }
     if path == "/" || ["/proc", "/sys", "/dev"].iter().any(|dir| Path::new(path).starts_with(dir)) {
-        return Err(node.diagnostic("not supported: the host's /, /proc, /sys and /dev cannot be mounted"));
+        return Err(
+            node.diagnostic("not supported: the host's /, /proc, /sys and /dev cannot be mounted")
+        );
     }
     if Path::new(path).is_file() {
-        return Err(node.diagnostic("not supported: only host directories can be mounted; list the file in `configs` or `secrets` to give the service a copy"));
+        return Err(node.diagnostic(
+            "not supported: only host directories can be mounted; list the file in `configs` or \
+             `secrets` to give the service a copy",
+        ));
     }
     let offer = format!("host_paths = [\"{path}{}\"]", if mount.read_only { "" } else { ":rw" });
-    cx.report.warn(node, format!("requires a node with {offer} in node-agent.toml (see docs/data.md)"));
+    cx.report
+        .warn(node, format!("requires a node with {offer} in node-agent.toml (see docs/data.md)"));
     let mut wanted = node.with_keys(&[("path", path), ("mountPath", mount.target)]);
     wanted.set("readOnly", node.with_plain(mount.read_only));
     to.push("hostPaths", wanted);
     Ok(())
 }
 
-/// Converts the items of a Compose service's `tmpfs`, each written as `PATH[:OPTION,...]`, to the container's
-/// tmpfs mounts.
+/// Converts the items of a Compose service's `tmpfs`, each written as `PATH[:OPTION,...]`, to the
+/// container's tmpfs mounts.
 pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     for item in service.node.items_at("tmpfs")? {
         let (path, options) = item.text()?.split_once(':').unwrap_or((item.text()?, "rw"));
@@ -241,7 +257,9 @@ pub(super) fn tmpfs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) 
         for option in options.split(',').filter(|option| *option != "rw") {
             match option.strip_prefix("size=") {
                 Some(size) => long.set("tmpfs.size", item.with_text(size)),
-                None => cx.report.warn(item, "options ignored: only the size of a tmpfs can be set"),
+                None => {
+                    cx.report.warn(item, "options ignored: only the size of a tmpfs can be set")
+                }
             }
         }
         add_tmpfs(&long, to)?;

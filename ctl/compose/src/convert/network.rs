@@ -1,10 +1,12 @@
-//! Converts Compose networks. A cluster has a single network, so a project's networks become ingress rules
-//! (`allowFrom`), egress rules (`egress`) and, for the names that the namespace's DNS lacks, `hostAliases`.
+//! Converts Compose networks. A cluster has a single network, so a project's networks become
+//! ingress rules (`allowFrom`), egress rules (`egress`) and, for the names that the namespace's DNS
+//! lacks, `hostAliases`.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use super::{Context, Service, ServiceGroup, is_external, sanitize_name};
 use crate::node::{Node, Result, Value};
-use std::collections::BTreeSet;
-use std::net::IpAddr;
 
 const DEFAULT: &str = "default";
 
@@ -25,15 +27,20 @@ pub(super) fn connect(
         is_sealed &= definition.is_on("internal")?;
         if is_external(definition)? {
             is_open = true;
-            cx.report.warn(definition, "services on an external network accept connections from every task in the cluster, unless their namespace is isolated; other projects reach them as SERVICE.PROJECT");
+            cx.report.warn(
+                definition,
+                "services on an external network accept connections from every task in the \
+                 cluster, unless their namespace is isolated; other projects reach them as \
+                 SERVICE.PROJECT",
+            );
         }
     }
     let peers = add_peer_aliases(&own.iter().map(|(name, _)| *name).collect(), groups, spec)?;
     if !is_open {
         spec.set("allowFrom", spec.with_texts(peers));
     }
-    // In Docker a service is reachable before it is healthy, and some services need each other to become
-    // healthy.
+    // In Docker a service is reachable before it is healthy, and some services need each other to
+    // become healthy.
     spec.set("unreadyFallback", spec.with_plain(true));
     if is_sealed {
         spec.set("egress", spec.with_text("none"));
@@ -46,12 +53,14 @@ pub(super) fn connect(
     Ok(())
 }
 
-/// Removes the aliases that only repeat a workload's name. That of the `own` workload stays: it resolves to the
-/// task instead of the service IP, and applications bind to it.
+/// Removes the aliases that only repeat a workload's name. That of the `own` workload stays: it
+/// resolves to the task instead of the service IP, and applications bind to it.
 fn remove_redundant_aliases(spec: &mut Node, own: &str) {
     let Some(mut aliases) = spec.remove("hostAliases") else { return };
     if let Value::Map(entries) = &mut aliases.value {
-        entries.retain(|(name, target)| name == own || !target.text().is_ok_and(|target| target == name));
+        entries.retain(|(name, target)| {
+            name == own || !target.text().is_ok_and(|target| target == name)
+        });
     }
     spec.set("hostAliases", aliases);
 }
@@ -66,8 +75,8 @@ fn networks<'a>(service: &Service<'a>) -> Vec<(&'a str, &'a Node)> {
     }
 }
 
-/// Adds the names of every Compose service that is on one of the `own` networks to the spec's `hostAliases`.
-/// Returns the names of those services' workloads.
+/// Adds the names of every Compose service that is on one of the `own` networks to the spec's
+/// `hostAliases`. Returns the names of those services' workloads.
 fn add_peer_aliases<'g>(
     own: &BTreeSet<&str>,
     groups: &'g [ServiceGroup<'_>],
@@ -83,7 +92,8 @@ fn add_peer_aliases<'g>(
     // If two services have the same alias, an active one wins.
     peers.sort_by_key(|(_, service, _)| service.is_active);
     for (workload, service, joined) in &peers {
-        let names = ["container_name", "hostname"].into_iter().filter_map(|key| service.node.find(key));
+        let names =
+            ["container_name", "hostname"].into_iter().filter_map(|key| service.node.find(key));
         for alias in names.chain(joined.items_at("aliases")?) {
             add_host(spec, alias.text()?, alias.with_text(*workload));
         }
@@ -96,10 +106,12 @@ fn add_peer_aliases<'g>(
     Ok(peers.iter().map(|(workload, ..)| *workload).collect())
 }
 
-/// Converts a Compose service's `links` and `external_links`, each written as `NAME[:ALIAS]`, to host
-/// aliases.
+/// Converts a Compose service's `links` and `external_links`, each written as `NAME[:ALIAS]`, to
+/// host aliases.
 fn links(service: &Service<'_>, groups: &[ServiceGroup<'_>], spec: &mut Node) -> Result {
-    for link in service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?) {
+    for link in
+        service.node.items_at("links")?.iter().chain(service.node.items_at("external_links")?)
+    {
         let (name, alias) = link.text()?.split_once(':').unwrap_or((link.text()?, link.text()?));
         let group = groups.iter().find(|group| group.member(name).is_some());
         let target = group.map_or_else(|| external_workload(name), |group| group.name.clone());
@@ -119,9 +131,10 @@ fn extra_hosts(cx: &mut Context<'_>, service: &Service<'_>, spec: &mut Node) -> 
         match node.text()?.trim_matches(['[', ']']).parse() {
             Ok(IpAddr::V4(address)) => add_host(spec, name, node.with_text(address.to_string())),
             Ok(IpAddr::V6(_)) => cx.report.warn(node, "ignored: IPv6 is not supported"),
-            Err(_) if node.text()? == "host-gateway" => cx
-                .report
-                .warn(node, "ignored: tasks have no fixed node; specify the host's IP address instead"),
+            Err(_) if node.text()? == "host-gateway" => cx.report.warn(
+                node,
+                "ignored: tasks have no fixed node; specify the host's IP address instead",
+            ),
             Err(_) => cx.report.error(node, "expected an IP address"),
         }
     }

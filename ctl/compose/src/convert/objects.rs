@@ -1,12 +1,14 @@
-//! Converts a Compose service's `secrets`, `configs` and environment, and generates the Secrets and Configs
-//! that back them.
+//! Converts a Compose service's `secrets`, `configs` and environment, and generates the Secrets and
+//! Configs that back them.
+
+use std::collections::BTreeMap;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
 
 use super::{Context, Service, copy_fields, document, is_external, sanitize_name, units};
 use crate::Manifest;
 use crate::node::{Node, Result, Value};
 use crate::read::{self, dotenv};
-use base64::prelude::{BASE64_STANDARD, Engine};
-use std::collections::BTreeMap;
 
 /// Maximum size of a Secret or Config.
 pub(super) const OBJECT_BYTES_MAX: usize = 512 << 10;
@@ -18,8 +20,8 @@ pub(super) enum DataKind {
 }
 
 impl DataKind {
-    /// The name of the manifest field (`secret` or `config`) with which a container references a Secret or
-    /// Config.
+    /// The name of the manifest field (`secret` or `config`) with which a container references a
+    /// Secret or Config.
     pub(super) fn field(self) -> &'static str {
         match self {
             DataKind::Secret => "secret",
@@ -35,7 +37,9 @@ impl DataKind {
 impl Context<'_> {
     /// Warns if a file that will be uploaded to the cluster is outside the project directory.
     pub(super) fn warn_if_outside_project(&mut self, path: &std::path::Path, origin: &Node) {
-        if let Some(real) = path.canonicalize().ok().filter(|real| !real.starts_with(&self.merged.dir)) {
+        if let Some(real) =
+            path.canonicalize().ok().filter(|real| !real.starts_with(&self.merged.dir))
+        {
             self.report.warn(
                 origin,
                 format!(
@@ -75,7 +79,8 @@ impl Context<'_> {
     }
 }
 
-/// Converts a name to a valid Secret or Config key. A name that has to be altered gets a checksum suffix.
+/// Converts a name to a valid Secret or Config key. A name that has to be altered gets a checksum
+/// suffix.
 pub(super) fn key_for(name: &str) -> String {
     let fits = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     if name.chars().all(fits) {
@@ -86,7 +91,11 @@ pub(super) fn key_for(name: &str) -> String {
 }
 
 /// Converts a Compose service's `secrets` and `configs` to files mounted in its container.
-pub(super) fn secrets_and_configs(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
+pub(super) fn secrets_and_configs(
+    cx: &mut Context<'_>,
+    service: &Service<'_>,
+    to: &mut Node,
+) -> Result {
     for (section, kind) in [("secrets", DataKind::Secret), ("configs", DataKind::Config)] {
         for reference in service.node.items_at(section)? {
             let name = reference.required("source")?.text()?;
@@ -110,14 +119,24 @@ pub(super) fn secrets_and_configs(cx: &mut Context<'_>, service: &Service<'_>, t
     Ok(())
 }
 
-/// Generates the Secret or Config for an entry of the Compose file's top-level `secrets` or `configs`, unless
-/// it is `external`. Returns the reference to its value, `NAME/KEY`.
+/// Generates the Secret or Config for an entry of the Compose file's top-level `secrets` or
+/// `configs`, unless it is `external`. Returns the reference to its value, `NAME/KEY`.
 fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -> Result<String> {
     if is_external(definition)? {
-        let name = definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
+        let name =
+            definition.text_at("name")?.or(definition.text_at("external.name")?).unwrap_or(name);
         let object = sanitize_name(name);
-        if !cx.external.iter().any(|known| known.kind() == kind.manifest_kind() && known.name() == object) {
-            cx.external.push(Manifest(document(definition, kind.manifest_kind(), &object, &cx.merged.name)));
+        if !cx
+            .external
+            .iter()
+            .any(|known| known.kind() == kind.manifest_kind() && known.name() == object)
+        {
+            cx.external.push(Manifest(document(
+                definition,
+                kind.manifest_kind(),
+                &object,
+                &cx.merged.name,
+            )));
         }
         return Ok(format!("{object}/{}", key_for(name)));
     }
@@ -135,24 +154,26 @@ fn object(cx: &mut Context<'_>, kind: DataKind, name: &str, definition: &Node) -
         }
         [None, None, Some(content)] => content.text()?.into(),
         _ => {
-            return Err(definition
-                .diagnostic("exactly one of `file`, `environment`, `content` and `external` is required"));
+            return Err(definition.diagnostic(
+                "exactly one of `file`, `environment`, `content` and `external` is required",
+            ));
         }
     };
     cx.store((kind, &sanitize_name(name)), &key_for(name), bytes, definition)
 }
 
-/// Converts a Compose service's `env_file` and `environment` to the container's `env`. Values that look
-/// sensitive go into a Secret so that the workload spec doesn't expose them.
+/// Converts a Compose service's `env_file` and `environment` to the container's `env`. Values that
+/// look sensitive go into a Secret so that the workload spec doesn't expose them.
 pub(super) fn environment(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node) -> Result {
     let mut variables = from_files(cx, service)?;
     variables.extend(service.node.entries_at("environment")?.iter().cloned());
     let secret = sanitize_name(&format!("{}-env", service.name));
     for (name, node) in variables.iter().filter(|(_, node)| !matches!(node.value, Value::Null)) {
         let (field, value) = match node.text()? {
-            value if looks_secret(name, value) => {
-                ("secret", cx.store((DataKind::Secret, &secret), &key_for(name), value.into(), node)?)
-            }
+            value if looks_secret(name, value) => (
+                "secret",
+                cx.store((DataKind::Secret, &secret), &key_for(name), value.into(), node)?,
+            ),
             value => ("value", value.into()),
         };
         to.push("env", node.with_keys(&[("name", name), (field, &value)]));
@@ -170,8 +191,10 @@ fn from_files(cx: &mut Context<'_>, service: &Service<'_>) -> Result<BTreeMap<St
         }
         cx.warn_if_outside_project(&path, file);
         let text = read::text(&path, &file.location)?;
-        let is_raw = file.find("format").map_or(Ok(false), |format| format.choice(&[("raw", true)]))?;
-        let found = if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };
+        let is_raw =
+            file.find("format").map_or(Ok(false), |format| format.choice(&[("raw", true)]))?;
+        let found =
+            if is_raw { dotenv::parse_raw(&text) } else { dotenv::parse(&path, &text, &known)? };
         all.extend(found.iter().map(|(name, value)| (name.clone(), file.with_text(value))));
         known.extend(found.into_iter().filter(|(name, _)| !cx.merged.variables.contains_key(name)));
     }

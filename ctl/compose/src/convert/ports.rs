@@ -1,12 +1,14 @@
-//! Converts a Compose service's `ports`. In Dray a published port listens on every address of every node, so
-//! a port that the Compose file binds to one host address is not published, to avoid exposing it more widely.
+//! Converts a Compose service's `ports`. In Dray a published port listens on every address of every
+//! node, so a port that the Compose file binds to one host address is not published, to avoid
+//! exposing it more widely.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use super::{Context, Service, ServiceGroup, sanitize_name};
 use crate::node::{Node, Result};
 use crate::report::Diagnostics;
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::ops::RangeInclusive;
 
 /// Maximum number of ports in a port range.
 const PORT_RANGE_MAX: usize = 1024;
@@ -20,17 +22,20 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
     // If two entries have the same port, keep the one that publishes it.
     ports.sort_by_key(|port| port.find("publish").is_none());
     for port in ports {
-        let is_same =
-            |other: &&Node| ["port", "protocol"].iter().all(|key| other.find(key) == port.find(key));
+        let is_same = |other: &&Node| {
+            ["port", "protocol"].iter().all(|key| other.find(key) == port.find(key))
+        };
         match (to.items_at("ports")?.iter().find(is_same), port.find("publish")) {
             (None, _) => to.push("ports", port),
-            (Some(first), Some(publish)) if first.find("publish") != Some(publish) => cx.report.error(
-                &port,
-                format!(
-                    "not supported: a port can be published only once, and {} already does",
-                    first.location
-                ),
-            ),
+            (Some(first), Some(publish)) if first.find("publish") != Some(publish) => {
+                cx.report.error(
+                    &port,
+                    format!(
+                        "not supported: a port can be published only once, and {} already does",
+                        first.location
+                    ),
+                )
+            }
             (Some(_), _) => {}
         }
     }
@@ -41,14 +46,16 @@ pub(super) fn convert(cx: &mut Context<'_>, service: &Service<'_>, to: &mut Node
 pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
     let mut listeners = BTreeMap::new();
     for service in group.active().filter(|service| !service.runs_to_completion) {
-        for port in ["ports", "expose"].into_iter().flat_map(|key| service.node.items_at(key)).flatten() {
+        for port in
+            ["ports", "expose"].into_iter().flat_map(|key| service.node.items_at(key)).flatten()
+        {
             let Ok(number) = port.find("target").unwrap_or(port).text() else { continue };
             let is_udp = matches!(port.text_at("protocol"), Ok(Some("udp")));
             let first = *listeners.entry((number, is_udp)).or_insert(service.name);
             if first != service.name {
                 report.error(port, format!(
-                    "not supported: {first} also listens on port {number}, and both have the same IP address because they share a \
-                    volume or namespace"));
+                    "not supported: {first} also listens on port {number}, and both have the same \
+                     IP address because they share a volume or namespace"));
             }
         }
     }
@@ -57,8 +64,13 @@ pub(super) fn check_shared(group: &ServiceGroup<'_>, report: &mut Diagnostics) {
 fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> {
     let targets = range(written.required("target")?)?;
     let mut published = published(written, report)?;
-    if published.as_ref().is_some_and(|published| targets.len() > 1 && published.len() != targets.len()) {
-        return Err(written.diagnostic("the host and container port ranges must have the same length"));
+    if published
+        .as_ref()
+        .is_some_and(|published| targets.len() > 1 && published.len() != targets.len())
+    {
+        return Err(
+            written.diagnostic("the host and container port ranges must have the same length")
+        );
     }
     let protocol = written.text_at("protocol")?.unwrap_or("tcp").to_lowercase();
     let is_udp = written.with_text(protocol).choice(&[("tcp", false), ("udp", true)])?;
@@ -80,14 +92,22 @@ fn convert_entry(written: &Node, report: &mut Diagnostics) -> Result<Vec<Node>> 
     Ok(ports.collect())
 }
 
-/// Returns the node ports that an entry of a Compose service's `ports` publishes, or `None` if it publishes
-/// none.
+/// Returns the node ports that an entry of a Compose service's `ports` publishes, or `None` if it
+/// publishes none.
 fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInclusive<u16>>> {
     let address = written.text_at("host_ip")?.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
-    let address: IpAddr =
-        address.parse().map_err(|_| written.diagnostic(format!("invalid IP address {address:?}")))?;
-    let why = match written.find("published").map(range).transpose()?.filter(|ports| *ports.start() > 0) {
-        _ if address.is_loopback() => "the port would be exposed to the whole network, not just localhost",
+    let address: IpAddr = address
+        .parse()
+        .map_err(|_| written.diagnostic(format!("invalid IP address {address:?}")))?;
+    let why = match written
+        .find("published")
+        .map(range)
+        .transpose()?
+        .filter(|ports| *ports.start() > 0)
+    {
+        _ if address.is_loopback() => {
+            "the port would be exposed to the whole network, not just localhost"
+        }
         _ if !address.is_unspecified() => {
             return Err(written.diagnostic("not supported: ports are published on all addresses of all nodes; remove the host IP to accept this"));
         }
@@ -96,7 +116,9 @@ fn published(written: &Node, report: &mut Diagnostics) -> Result<Option<RangeInc
     };
     report.warn(
         written,
-        format!("not published: {why}; use `clusterctl port-forward` to reach it from this machine"),
+        format!(
+            "not published: {why}; use `clusterctl port-forward` to reach it from this machine"
+        ),
     );
     Ok(None)
 }

@@ -1,5 +1,5 @@
-//! Determines which services of a Compose project are enabled by the selected profiles, and sorts the
-//! services in dependency order.
+//! Determines which services of a Compose project are enabled by the selected profiles, and sorts
+//! the services in dependency order.
 
 use super::mounts::{self, Mount};
 use super::{Context, keys};
@@ -11,7 +11,8 @@ pub(super) struct Service<'a> {
     pub(super) node: &'a Node,
     /// Whether the selected Compose profiles enable the service.
     pub(super) is_active: bool,
-    /// Whether another Compose service waits for this one to exit (`service_completed_successfully`).
+    /// Whether another Compose service waits for this one to exit
+    /// (`service_completed_successfully`).
     pub(super) runs_to_completion: bool,
     pub(super) dependencies: Vec<Dependency<'a>>,
     pub(super) mounts: Vec<Mount<'a>>,
@@ -24,7 +25,8 @@ pub(super) struct Dependency<'a> {
     pub(super) node: &'a Node,
     pub(super) condition: DependencyCondition,
     pub(super) required: bool,
-    /// Whether the two Compose services share a network or PID namespace, and so must run in one task.
+    /// Whether the two Compose services share a network or PID namespace, and so must run in one
+    /// task.
     pub(super) shares_task: bool,
 }
 
@@ -34,11 +36,13 @@ const CONDITIONS: [(&str, DependencyCondition); 3] = [
     ("service_completed_successfully", DependencyCondition::Completed),
 ];
 
-/// Returns all services of the Compose project, including those of inactive profiles, in dependency order.
+/// Returns all services of the Compose project, including those of inactive profiles, in dependency
+/// order.
 pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
     let root = &cx.merged.root;
     let written = root.entries_at("services")?.iter();
-    let services: Vec<_> = written.map(|(name, node)| read(cx, name, node)).collect::<Result<_>>()?;
+    let services: Vec<_> =
+        written.map(|(name, node)| read(cx, name, node)).collect::<Result<_>>()?;
     check_profiles(cx, &services)?;
     for service in services.iter().filter(|service| service.is_active) {
         for dependency in &service.dependencies {
@@ -51,8 +55,9 @@ pub(super) fn all<'a>(cx: &mut Context<'a>) -> Result<Vec<Service<'a>>> {
     })?;
     for at in 0..services.len() {
         let mut all = services.iter().flat_map(|service| &service.dependencies);
-        let ends =
-            all.any(|need| need.on == services[at].name && need.condition == DependencyCondition::Completed);
+        let ends = all.any(|need| {
+            need.on == services[at].name && need.condition == DependencyCondition::Completed
+        });
         let borrowed = mounts::inherited(&services[at], &services)?;
         services[at].runs_to_completion = ends;
         services[at].mounts.extend(borrowed);
@@ -75,15 +80,17 @@ pub(super) fn topological_sort<'n, T>(
 ) -> Result<Vec<T>> {
     let mut sorted = Vec::new();
     while !left.is_empty() {
-        let awaited =
-            |at: usize| (0..left.len()).find_map(|next| Some((next, waits_for(&left[at], &left[next])?)));
+        let awaited = |at: usize| {
+            (0..left.len()).find_map(|next| Some((next, waits_for(&left[at], &left[next])?)))
+        };
         // Follow dependencies from the first item until reaching one that has none, or a cycle.
         let mut way = Vec::new();
         let mut at = 0;
         while let Some((next, node)) = awaited(at) {
             way.push(at);
             if let Some(begin) = way.iter().position(|seen| *seen == next) {
-                let cycle: Vec<_> = way[begin..].iter().chain([&next]).map(|at| &left[*at]).collect();
+                let cycle: Vec<_> =
+                    way[begin..].iter().chain([&next]).map(|at| &left[*at]).collect();
                 return Err(node.diagnostic(describe(&cycle)));
             }
             at = next;
@@ -121,9 +128,10 @@ fn check_profiles(cx: &Context<'_>, services: &[Service<'_>]) -> Result {
     if let Some(unknown) =
         cx.merged.profiles.iter().find(|name| *name != "*" && !known.contains(name.as_str()))
     {
-        return Err(
-            node.diagnostic(format!("no service has the profile {unknown:?}{}", suggestion(unknown, known)))
-        );
+        return Err(node.diagnostic(format!(
+            "no service has the profile {unknown:?}{}",
+            suggestion(unknown, known)
+        )));
     }
     if services.iter().any(|service| service.is_active) {
         Ok(())
@@ -170,8 +178,10 @@ fn check_dependency(
             "service {on:?} not found{}",
             suggestion(on, services.iter().map(|other| other.name))
         ))),
-        Some(other) if *required && !other.is_active => Err(node
-            .diagnostic(format!("service {on} requires --profile {}", profiles(other.node)?.join(" or ")))),
+        Some(other) if *required && !other.is_active => Err(node.diagnostic(format!(
+            "service {on} requires --profile {}",
+            profiles(other.node)?.join(" or ")
+        ))),
         Some(_) => Ok(()),
     }
 }

@@ -1,7 +1,8 @@
 //! Converts scalar values from Compose syntax to manifest syntax.
 
-use crate::node::{Node, Result, Value};
 use std::time::Duration;
+
+use crate::node::{Node, Result, Value};
 
 /// Converts one Compose value to a manifest value. A null result omits the field.
 pub(super) type Converter = fn(&Node) -> Result<Node>;
@@ -59,7 +60,9 @@ pub(super) fn bytes(node: &Node) -> Result<Node> {
     match power.and_then(|(_, power)| scaled(amount.trim(), 1024f64.powi(power))) {
         None => Err(node.diagnostic("expected a size such as 512m or 2g")),
         Some(0) => Ok(node.with(Value::Null)),
-        Some(bytes) if bytes.is_multiple_of(1 << 20) => Ok(node.with_text(format!("{}Mi", bytes >> 20))),
+        Some(bytes) if bytes.is_multiple_of(1 << 20) => {
+            Ok(node.with_text(format!("{}Mi", bytes >> 20)))
+        }
         Some(bytes) => Ok(node.with_plain(bytes)),
     }
 }
@@ -71,7 +74,8 @@ fn scaled(number: &str, factor: f64) -> Option<u64> {
 /// Converts a file mode. The value is octal unless it is unquoted and has no leading zero.
 pub(super) fn mode(node: &Node) -> Result<Node> {
     let text = node.text()?;
-    let radix = if matches!(node.value, Value::Plain(_)) && !text.starts_with('0') { 10 } else { 8 };
+    let radix =
+        if matches!(node.value, Value::Plain(_)) && !text.starts_with('0') { 10 } else { 8 };
     let mode = u32::from_str_radix(text.trim_start_matches("0o"), radix);
     Ok(node.with_text(format!(
         "{:04o}",
@@ -81,7 +85,8 @@ pub(super) fn mode(node: &Node) -> Result<Node> {
 
 /// Normalizes capability names: `cap_net_raw` becomes `NET_RAW`.
 pub(super) fn capabilities(node: &Node) -> Result<Node> {
-    let name = |item: &Node| Ok(item.with_text(item.text()?.to_uppercase().trim_start_matches("CAP_")));
+    let name =
+        |item: &Node| Ok(item.with_text(item.text()?.to_uppercase().trim_start_matches("CAP_")));
     Ok(node.with(Value::List(node.items()?.iter().map(name).collect::<Result<_>>()?)))
 }
 
@@ -90,7 +95,8 @@ pub(super) fn command_args(node: &Node) -> Result<Vec<String>> {
     let Ok(line) = node.text() else {
         return node.items()?.iter().map(|word| Ok(word.text()?.into())).collect();
     };
-    // shlex treats # as a comment but Docker doesn't, so mask it with NUL, which no command can contain.
+    // shlex treats # as a comment but Docker doesn't, so mask it with NUL, which no command can
+    // contain.
     let words = shlex::split(&line.replace('#', "\0"))
         .ok_or_else(|| node.diagnostic("the command has an unterminated quote"))?;
     Ok(words.iter().map(|word| word.replace('\0', "#")).collect())

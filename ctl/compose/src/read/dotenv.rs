@@ -1,10 +1,11 @@
-//! Parses env files (Compose specification, "Env_file format"). Error messages never include any part of a
-//! value.
+//! Parses env files (Compose specification, "Env_file format"). Error messages never include any
+//! part of a value.
+
+use std::path::Path;
 
 use super::variables::expand;
 use crate::Variables;
 use crate::node::{Result, SourceLocation};
-use std::path::Path;
 
 /// Parses an env file. Values may reference `outer` variables and variables from earlier lines.
 pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variables> {
@@ -33,11 +34,18 @@ pub(crate) fn parse(path: &Path, text: &str, outer: &Variables) -> Result<Variab
 /// Parses an env file with `format: raw`, in which quotes and dollar signs are literal.
 pub(crate) fn parse_raw(text: &str) -> Variables {
     let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
-    lines.filter_map(|line| line.split_once('=')).map(|(name, value)| (name.into(), value.into())).collect()
+    lines
+        .filter_map(|line| line.split_once('='))
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect()
 }
 
-/// Consumes one comment or variable definition from the start of `rest`, the unparsed part of an env file.
-fn statement(rest: &mut &str, known: &Variables) -> std::result::Result<Option<(String, String)>, String> {
+/// Consumes one comment or variable definition from the start of `rest`, the unparsed part of an
+/// env file.
+fn statement(
+    rest: &mut &str,
+    known: &Variables,
+) -> std::result::Result<Option<(String, String)>, String> {
     if rest.starts_with('#') {
         take_until(rest, &['\n']);
         return Ok(None);
@@ -59,7 +67,8 @@ fn statement(rest: &mut &str, known: &Variables) -> std::result::Result<Option<(
     // Don't name the unset variable: the text after a dollar sign may be part of a password.
     let unset = |_| {
         format!(
-            "the value of {name} references an unset variable; for a literal dollar sign, use 'single quotes'"
+            "the value of {name} references an unset variable; for a literal dollar sign, use \
+             'single quotes'"
         )
     };
     Ok(Some((name.into(), expand(&written, known).map_err(unset)?)))
@@ -71,8 +80,8 @@ fn take_until<'t>(rest: &mut &'t str, ends: &[char]) -> &'t str {
     taken
 }
 
-/// Consumes a quoted, possibly multi-line value of an env file. In the result, literal dollar signs are
-/// escaped as `$$` so that interpolation leaves them alone.
+/// Consumes a quoted, possibly multi-line value of an env file. In the result, literal dollar signs
+/// are escaped as `$$` so that interpolation leaves them alone.
 fn quoted(rest: &mut &str, quote: char) -> Option<String> {
     let mut chars = rest[1..].chars();
     let mut value = String::new();
@@ -115,7 +124,10 @@ mod tests {
             ("A=1\nhunter 2", ".env:2: expected NAME=value"),
         ] {
             let found = parse(Path::new(".env"), text, &outer);
-            assert_eq!(found.map_or_else(|problem| problem.to_string(), |found| found["A"].clone()), wanted);
+            assert_eq!(
+                found.map_or_else(|problem| problem.to_string(), |found| found["A"].clone()),
+                wanted
+            );
         }
     }
 }

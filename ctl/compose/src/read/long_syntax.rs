@@ -1,9 +1,10 @@
-//! Expands the short syntax of Compose service keys to the long syntax, so that merging and conversion handle
-//! only one form.
+//! Expands the short syntax of Compose service keys to the long syntax, so that merging and
+//! conversion handle only one form.
+
+use std::path::Path;
 
 use crate::node::{Node, Result, Value, normalize_path};
 use crate::report::Diagnostics;
-use std::path::Path;
 
 /// Expands one Compose value from its short syntax to its long syntax, in place.
 type Rewrite = fn(&mut Node) -> Result;
@@ -75,8 +76,8 @@ fn each(node: &mut Node, rewrite: Rewrite) -> Result {
     node.children_mut().into_iter().try_for_each(rewrite)
 }
 
-/// Expands an entry of a Compose service's `secrets` or `configs` to the long syntax, and resolves a relative
-/// `target` path against `dir`.
+/// Expands an entry of a Compose service's `secrets` or `configs` to the long syntax, and resolves
+/// a relative `target` path against `dir`.
 fn file_reference(item: &mut Node, dir: &str) -> Result {
     wrap_in_map(item, "source")?;
     let target = item.find("target").unwrap_or(item.required("source")?);
@@ -106,8 +107,13 @@ fn volume(item: &mut Node) -> Result {
                 "shared" | "rshared" | "slave" | "rslave" => {
                     long.set("bind.propagation", item.with_text(option))
                 }
-                "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" => {}
-                _ => return Err(item.diagnostic(format!("invalid volume option {option:?}; use ro or rw"))),
+                "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private"
+                | "rprivate" => {}
+                _ => {
+                    return Err(
+                        item.diagnostic(format!("invalid volume option {option:?}; use ro or rw"))
+                    );
+                }
             }
         }
         *item = long;
@@ -121,7 +127,8 @@ fn port(item: &mut Node) -> Result {
     let Ok(text) = item.text() else { return Ok(()) };
     let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let parts = ["target", "published", "host_ip"].into_iter().zip(numbers.rsplitn(3, ':'));
-    let keys: Vec<_> = parts.chain([("protocol", protocol)]).filter(|(_, text)| !text.is_empty()).collect();
+    let keys: Vec<_> =
+        parts.chain([("protocol", protocol)]).filter(|(_, text)| !text.is_empty()).collect();
     *item = item.with_keys(&keys);
     Ok(())
 }

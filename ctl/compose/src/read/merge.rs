@@ -26,23 +26,28 @@ fn merge_at(key: &str, base: &mut Node, over: Node) {
         (Value::Map(_), Value::Map(entries)) => {
             for (name, value) in entries {
                 match key {
-                    // A variable without a value inherits the caller's value, so null overrides too.
+                    // A variable without a value inherits the caller's value, so null overrides
+                    // too.
                     "environment" | "args" => *base.slot(&name) = value,
                     _ => merge_at(&name, base.slot(&name), value),
                 }
             }
         }
-        (Value::List(items), Value::List(more)) if !matches!(key, "command" | "entrypoint" | "test") => {
+        (Value::List(items), Value::List(more))
+            if !matches!(key, "command" | "entrypoint" | "test") =>
+        {
             for item in more {
                 add(key, items, item);
             }
         }
-        (Value::Map(_) | Value::List(_), Value::Null) if !matches!(key, "command" | "entrypoint") => {}
+        (Value::Map(_) | Value::List(_), Value::Null)
+            if !matches!(key, "command" | "entrypoint") => {}
         (_, value) => *base = Node { value, ..over },
     }
 }
 
-/// Appends an item to a list, or replaces an equivalent item (for mounts, one with the same `target`).
+/// Appends an item to a list, or replaces an equivalent item (for mounts, one with the same
+/// `target`).
 fn add(key: &str, items: &mut Vec<Node>, item: Node) {
     let is_same = |other: &Node| match key {
         "volumes" | "secrets" | "configs" => other.find("target") == item.find("target"),

@@ -20,7 +20,8 @@ pub(super) fn interpolate(node: &mut Node, variables: &Variables, report: &mut D
     }
 }
 
-/// Interpolates variables in a string. Unlike in Docker, an unset variable without a default is an error.
+/// Interpolates variables in a string. Unlike in Docker, an unset variable without a default is an
+/// error.
 pub(super) fn expand(mut text: &str, variables: &Variables) -> Result<String, String> {
     let mut expanded = String::new();
     while let Some((before, after)) = text.split_once('$') {
@@ -63,7 +64,8 @@ fn closing_brace(text: &str) -> Option<usize> {
 
 /// Evaluates the expression between `${` and `}`.
 fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
-    const FORMS: &str = "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, ${NAME:+text}, or $$ for a dollar sign";
+    const FORMS: &str = "invalid interpolation; use ${NAME}, ${NAME:-default}, ${NAME:?message}, \
+                         ${NAME:+text}, or $$ for a dollar sign";
     let (name, rest) = split_name(inside);
     // The operators with a colon treat an empty value as unset.
     let value = variables.get(name).filter(|value| !(rest.starts_with(':') && value.is_empty()));
@@ -71,15 +73,16 @@ fn braced(inside: &str, variables: &Variables) -> Result<String, String> {
         _ if name.is_empty() => Err(FORMS.into()),
         (None, Some(value)) if rest.is_empty() => Ok(value.clone()),
         (None, None) if rest.is_empty() => Err(format!(
-            "variable {name} is not set; set it in the environment or in .env, use ${{{name}:-}} if it may be \
-            empty, or use $$ for a literal dollar sign"
+            "variable {name} is not set; set it in the environment or in .env, use ${{{name}:-}} \
+             if it may be empty, or use $$ for a literal dollar sign"
         )),
         (Some(("-" | "?", _)), Some(value)) => Ok(value.clone()),
         (Some(("-", text)), None) | (Some(("+", text)), Some(_)) => expand(text, variables),
         (Some(("+", _)), None) => Ok(String::new()),
-        (Some(("?", text)), None) => {
-            Err(format!("required variable {name} is missing a value: {}", expand(text, variables)?))
-        }
+        (Some(("?", text)), None) => Err(format!(
+            "required variable {name} is missing a value: {}",
+            expand(text, variables)?
+        )),
         _ => Err(FORMS.into()),
     }
 }
@@ -90,7 +93,8 @@ mod tests {
 
     #[test]
     fn expands_every_syntax() {
-        let variables = Variables::from([("A".into(), "a$B".into()), ("EMPTY".into(), String::new())]);
+        let variables =
+            Variables::from([("A".into(), "a$B".into()), ("EMPTY".into(), String::new())]);
         for (text, wanted) in [
             ("$A-${A}_", Some("a$B-a$B_")),
             ("$$A $1 $ ü$", Some("$A $1 $ ü$")),

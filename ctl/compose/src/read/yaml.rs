@@ -1,9 +1,11 @@
 //! Parses YAML into a tree, expanding aliases and `<<` merge keys.
 
-use crate::node::{ComposeFile, MergeMode, Node, Result, SourceLocation, Value};
-use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use serde_saphyr::granit_parser::{Event, Marker, Parser, ScalarStyle, Tag};
+
+use crate::node::{ComposeFile, MergeMode, Node, Result, SourceLocation, Value};
 
 /// Maximum size of a parsed YAML tree in bytes, counting every expansion of a YAML alias.
 const TREE_BYTES_MAX: usize = 16 << 20;
@@ -23,7 +25,9 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
         let (event, span) = event.map_err(|error| {
             let location = location(error.marker());
             match tab_near(&location, text) {
-                Some(tab) => tab.diagnostic("this line is indented with a tab; YAML allows only spaces"),
+                Some(tab) => {
+                    tab.diagnostic("this line is indented with a tab; YAML allows only spaces")
+                }
                 None => location.diagnostic(format!("invalid YAML: {}", error.info())),
             }
         })?;
@@ -36,8 +40,8 @@ pub(super) fn documents(file: &Arc<ComposeFile>, text: &str) -> Result<Vec<Node>
     Ok(builder.documents)
 }
 
-/// Looks for a tab in the indentation of the line of a YAML syntax error. The next line is checked too,
-/// because the parser may report the error at the value that precedes the tab.
+/// Looks for a tab in the indentation of the line of a YAML syntax error. The next line is checked
+/// too, because the parser may report the error at the value that precedes the tab.
 fn tab_near(location: &SourceLocation, text: &str) -> Option<SourceLocation> {
     let mut lines = text.lines().zip(1..).skip(location.line.saturating_sub(1)).take(2);
     lines.find_map(|(text, line)| {
@@ -69,10 +73,9 @@ impl Builder {
         let (value, bytes) = match event {
             Event::Scalar(text, style, ..) => (scalar(text, *style), text.len()),
             Event::Alias(anchor) => {
-                let (node, bytes) = self
-                    .anchors
-                    .get(anchor)
-                    .ok_or_else(|| location.diagnostic("an alias cannot appear inside its own anchor"))?;
+                let (node, bytes) = self.anchors.get(anchor).ok_or_else(|| {
+                    location.diagnostic("an alias cannot appear inside its own anchor")
+                })?;
                 (node.value.clone(), *bytes)
             }
             Event::SequenceStart(..) => (Value::List(Vec::new()), 0),
@@ -83,10 +86,16 @@ impl Builder {
         let bytes_before = self.bytes;
         self.bytes += bytes + size_of::<Node>();
         if self.bytes > TREE_BYTES_MAX || self.open.len() > DEPTH_MAX {
-            return Err(location.diagnostic("file is too large or too deeply nested after expanding aliases"));
+            return Err(location
+                .diagnostic("file is too large or too deeply nested after expanding aliases"));
         }
         let node = Node { value, merging: merging(event.tag(), &location)?, location };
-        self.open.push(PartialNode { node, children: Vec::new(), anchor: event.anchor_id(), bytes_before });
+        self.open.push(PartialNode {
+            node,
+            children: Vec::new(),
+            anchor: event.anchor_id(),
+            bytes_before,
+        });
         if matches!(event, Event::Scalar(..) | Event::Alias(_)) { self.close() } else { Ok(()) }
     }
 
@@ -120,12 +129,14 @@ fn merging(tag: Option<&Tag>, location: &SourceLocation) -> Result<MergeMode> {
         None => Ok(MergeMode::Merge),
         Some("reset") => Ok(MergeMode::Reset),
         Some("override") => Ok(MergeMode::Override),
-        Some(_) => Err(location
-            .diagnostic("unknown YAML tag; use !reset or !override, or quote a string that starts with !")),
+        Some(_) => Err(location.diagnostic(
+            "unknown YAML tag; use !reset or !override, or quote a string that starts with !",
+        )),
     }
 }
 
-/// Pairs up a YAML mapping's alternating keys and values. Explicit keys override those merged in with `<<`.
+/// Pairs up a YAML mapping's alternating keys and values. Explicit keys override those merged in
+/// with `<<`.
 fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
     let mut entries = Vec::new();
     let mut inherited = Vec::new();
@@ -138,12 +149,15 @@ fn paired(children: Vec<Node>) -> Result<Vec<(String, Node)>> {
                 inherited.extend_from_slice(map.entries()?);
             }
         } else if let Some(first) = lines.insert(name.clone(), key.location.line) {
-            return Err(key.diagnostic(format!("duplicate key {name:?}, first defined on line {first}")));
+            return Err(
+                key.diagnostic(format!("duplicate key {name:?}, first defined on line {first}"))
+            );
         } else {
             entries.push((name, Node { location: key.location, ..value }));
         }
     }
-    entries.extend(inherited.into_iter().filter(|(name, _)| lines.insert(name.clone(), 0).is_none()));
+    entries
+        .extend(inherited.into_iter().filter(|(name, _)| lines.insert(name.clone(), 0).is_none()));
     Ok(entries)
 }
 

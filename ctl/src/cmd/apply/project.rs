@@ -1,13 +1,9 @@
-//! The Compose-specific steps of `apply`, `diff` and `delete`: the project's namespace, image builds,
-//! `depends_on` ordering, and checks that objects belong to the project.
+//! The Compose-specific steps of `apply`, `diff` and `delete`: the project's namespace, image
+//! builds, `depends_on` ordering, and checks that objects belong to the project.
 
-use crate::cmd::image::build::{BuildOptions, build};
-use crate::cmd::restart;
-use crate::deletion::{DeleteOptions, delete_quietly};
-use crate::manifest::{ManifestProblem, ManifestProblems, Manifests};
-use crate::object::{self, Namespacing, ObjectKind, ObjectSelection};
-use crate::output::Printer;
-use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
+use std::collections::BTreeSet;
+use std::io::Write;
+
 use anyhow::Context;
 use dray_api::Object;
 use dray_client::{Client, Selection};
@@ -17,8 +13,14 @@ use dray_model::namespace::explicit;
 use dray_model::{VolumeId, namespace};
 use dray_proto::status::Reason;
 use dray_proto::v1::{ApplyWorkloadResponse, Image, Namespace, PullPolicy, Volume, Workload};
-use std::collections::BTreeSet;
-use std::io::Write;
+
+use crate::cmd::image::build::{BuildOptions, build};
+use crate::cmd::restart;
+use crate::deletion::{DeleteOptions, delete_quietly};
+use crate::manifest::{ManifestProblem, ManifestProblems, Manifests};
+use crate::object::{self, Namespacing, ObjectKind, ObjectSelection};
+use crate::output::Printer;
+use crate::wait::{WaitGoal, wait_until_ready, wait_until_started};
 
 /// Selects which of a Compose project's images are built.
 #[derive(Clone, Copy, PartialEq)]
@@ -30,8 +32,9 @@ pub(crate) enum BuildPolicy {
     Always,
 }
 
-/// Prepares to apply a Compose project: checks it against the cluster, prints its warnings, builds its container
-/// images, and adds its namespace to the manifests if that is missing. Does nothing without a Compose file.
+/// Prepares to apply a Compose project: checks it against the cluster, prints its warnings, builds
+/// its container images, and adds its namespace to the manifests if that is missing. Does nothing
+/// without a Compose file.
 pub(crate) async fn prepare(
     client: &Client,
     manifests: &mut Manifests,
@@ -47,11 +50,14 @@ pub(crate) async fn prepare(
     }
     let mut done = BTreeSet::new();
     for wanted in project.builds.clone().iter().filter(|wanted| done.insert(wanted.image.clone())) {
-        let image =
-            ensure_image(client, wanted, policy, out).await.with_context(|| wanted.location.to_string())?;
-        let templates =
-            manifests.workloads_mut().filter_map(|workload| workload.spec.as_mut()?.template.as_mut());
-        let containers = templates.flat_map(|one| one.init_containers.iter_mut().chain(&mut one.containers));
+        let image = ensure_image(client, wanted, policy, out)
+            .await
+            .with_context(|| wanted.location.to_string())?;
+        let templates = manifests
+            .workloads_mut()
+            .filter_map(|workload| workload.spec.as_mut()?.template.as_mut());
+        let containers =
+            templates.flat_map(|one| one.init_containers.iter_mut().chain(&mut one.containers));
         for container in containers.filter(|container| container.image == wanted.image) {
             match &image {
                 // Pin the digest in the template, so that a new build triggers a rolling update.
@@ -72,7 +78,8 @@ pub(crate) fn service<'a>(project: &'a Project, name: &str) -> Option<&'a dray_c
     project.workload(&namespace::relative(name, &project.name))
 }
 
-/// Rejects a Compose project if an external secret or config is neither in its namespace nor among the manifests.
+/// Rejects a Compose project if an external secret or config is neither in its namespace nor among
+/// the manifests.
 async fn check_external(
     client: &Client,
     project: &Project,
@@ -80,7 +87,11 @@ async fn check_external(
     is_new: bool,
 ) -> anyhow::Result<()> {
     let within = &project.name;
-    let first = if is_new { format!("`clusterctl namespace create {within}`, then ") } else { String::new() };
+    let first = if is_new {
+        format!("`clusterctl namespace create {within}`, then ")
+    } else {
+        String::new()
+    };
     let mut problems = Vec::new();
     for wanted in &project.external {
         let kind = wanted.kind().to_lowercase();
@@ -89,8 +100,9 @@ async fn check_external(
         let is_defined = manifests.all.iter().any(|one| one.kind() == kind && one.name() == full);
         if !is_defined && find(client, kind.parse()?, &full).await?.is_none() {
             let problem = format!(
-                "an external {kind} must be in the project's namespace, and {within} has no {name}; run \
-                 {first}`clusterctl -n {within} {kind} create {name} --from-stdin KEY`"
+                "an external {kind} must be in the project's namespace, and {within} has no \
+                 {name}; run {first}`clusterctl -n {within} {kind} create {name} --from-stdin \
+                 KEY`"
             );
             problems.push(ManifestProblem::in_compose(wanted.origin(""), &problem));
         }
@@ -98,15 +110,20 @@ async fn check_external(
     if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
-async fn find(client: &Client, kind: ObjectKind, name: &str) -> anyhow::Result<Option<object::Object>> {
+async fn find(
+    client: &Client,
+    kind: ObjectKind,
+    name: &str,
+) -> anyhow::Result<Option<object::Object>> {
     match object::get(client, kind, name).await {
         Err(error) if error.code() == Some(tonic::Code::NotFound) => Ok(None),
         found => Ok(Some(found?)),
     }
 }
 
-/// Rejects a Compose project if one of its workload, secret or config names is taken by an object that Compose
-/// didn't create. Warns about orphaned workloads, which are no longer in the project's files.
+/// Rejects a Compose project if one of its workload, secret or config names is taken by an object
+/// that Compose didn't create. Warns about orphaned workloads, which are no longer in the project's
+/// files.
 pub(crate) async fn check_owner(
     client: &Client,
     manifests: &Manifests,
@@ -115,7 +132,9 @@ pub(crate) async fn check_owner(
     let Some(project) = &manifests.project else { return Ok(()) };
     check_secrets(client, project, manifests).await?;
     let mut problems = Vec::new();
-    for existing in client.list::<Workload>(&Selection::default().in_namespace(&project.name)).await? {
+    for existing in
+        client.list::<Workload>(&Selection::default().in_namespace(&project.name)).await?
+    {
         let name = &existing.metadata().name;
         let labels = &existing.metadata().labels;
         let is_own = labels.get(PROJECT_LABEL) == Some(&project.name);
@@ -123,10 +142,12 @@ pub(crate) async fn check_owner(
         match service(project, name) {
             Some(wanted) if !is_own => problems.push(ManifestProblem::in_compose(
                 wanted.manifest.origin(""),
-                &format!("workload/{name} already exists and does not belong to this project; choose another name with --project-name"),
+                &format!("workload/{name} already exists and does not belong to this project; \
+                          choose another name with --project-name"),
             )),
             None if is_own && !is_deleting && !project.inactive.contains(&namespace::short(name)) => out.warning(format_args!(
-                "found orphaned workload/{name}, which is no longer in this project's files; run `clusterctl delete {}` to remove it", explicit(&name)
+                "found orphaned workload/{name}, which is no longer in this project's files; run \
+                 `clusterctl delete {}` to remove it", explicit(&name)
             )),
             Some(_) | None => {}
         }
@@ -134,25 +155,39 @@ pub(crate) async fn check_owner(
     if problems.is_empty() { Ok(()) } else { Err(ManifestProblems(problems).into()) }
 }
 
-async fn check_secrets(client: &Client, project: &Project, manifests: &Manifests) -> anyhow::Result<()> {
+async fn check_secrets(
+    client: &Client,
+    project: &Project,
+    manifests: &Manifests,
+) -> anyhow::Result<()> {
     for id in manifests.secrets() {
-        let Some(existing) = find(client, ObjectKind::of_secret(id.kind), &id.name).await? else { continue };
+        let Some(existing) = find(client, ObjectKind::of_secret(id.kind), &id.name).await? else {
+            continue;
+        };
         anyhow::ensure!(
             existing.as_secret().is_some_and(|secret| secret.project == project.name),
-            "{id} already exists and does not belong to this project; choose another name with --project-name"
+            "{id} already exists and does not belong to this project; choose another name with \
+             --project-name"
         );
     }
     Ok(())
 }
 
-/// Returns the volumes that an earlier deletion has kept of the services in a Compose project's files.
-pub(crate) async fn kept_volumes(client: &Client, project: &Project) -> anyhow::Result<ObjectSelection> {
+/// Returns the volumes that an earlier deletion has kept of the services in a Compose project's
+/// files.
+pub(crate) async fn kept_volumes(
+    client: &Client,
+    project: &Project,
+) -> anyhow::Result<ObjectSelection> {
     let within = Selection::default().in_namespace(&project.name);
     let workloads = client.list::<Workload>(&within).await?;
     let volumes = client.list::<Volume>(&within).await?;
     let is_kept = |volume: &&Volume| {
-        let owner =
-            volume.name().parse::<VolumeId>().map(|id| String::from(id.task.workload)).unwrap_or_default();
+        let owner = volume
+            .name()
+            .parse::<VolumeId>()
+            .map(|id| String::from(id.task.workload))
+            .unwrap_or_default();
         volume.project == project.name
             && service(project, &owner).is_some()
             && workloads.iter().all(|workload| workload.name() != owner)
@@ -161,7 +196,8 @@ pub(crate) async fn kept_volumes(client: &Client, project: &Project) -> anyhow::
     Ok(ObjectSelection { kind: ObjectKind::Volume, names })
 }
 
-/// Deletes the namespace of a deleted Compose project, if Compose created it and nothing is left in it.
+/// Deletes the namespace of a deleted Compose project, if Compose created it and nothing is left in
+/// it.
 pub(crate) async fn delete_namespace(
     client: &Client,
     project: &Project,
@@ -177,8 +213,12 @@ pub(crate) async fn delete_namespace(
         return Ok(());
     }
     let target = ObjectSelection { kind: ObjectKind::Namespace, names: vec![name.clone()] };
-    match delete_quietly(client, &target, DeleteOptions { ignore_not_found: true, ..Default::default() })
-        .await
+    match delete_quietly(
+        client,
+        &target,
+        DeleteOptions { ignore_not_found: true, ..Default::default() },
+    )
+    .await
     {
         Err(error) if error.has_reason(Reason::PermissionDenied) => {
             out.note(format_args!("namespace/{name} is kept because you may not delete it"));
@@ -186,14 +226,19 @@ pub(crate) async fn delete_namespace(
         }
         deleted => deleted?,
     }
-    let done = if client.find::<Namespace>(name).await?.is_some() { "is being deleted" } else { "deleted" };
+    let done = if client.find::<Namespace>(name).await?.is_some() {
+        "is being deleted"
+    } else {
+        "deleted"
+    };
     Ok(out.line(format_args!("namespace/{name} {done}"))?)
 }
 
 /// Returns an object that deleting a namespace would take along, as `KIND/NAME`.
 async fn find_leftover(client: &Client, name: &str) -> anyhow::Result<Option<String>> {
-    let is_content =
-        |kind: &&ObjectKind| kind.namespacing() == Namespacing::InName && kind.info().delete.is_some();
+    let is_content = |kind: &&ObjectKind| {
+        kind.namespacing() == Namespacing::InName && kind.info().delete.is_some()
+    };
     let is_deleting = |found: &object::Object| matches!(found, object::Object::Workload(workload) if object::workload_status(workload).deleting);
     for kind in ObjectKind::ALL.iter().filter(is_content) {
         let all = object::select(client, *kind, &Selection::default().in_namespace(name)).await?;
@@ -204,7 +249,8 @@ async fn find_leftover(client: &Client, name: &str) -> anyhow::Result<Option<Str
     Ok(None)
 }
 
-/// Waits until a workload's `depends_on` conditions are met. `applied` holds the workloads applied so far.
+/// Waits until a workload's `depends_on` conditions are met. `applied` holds the workloads applied
+/// so far.
 pub(crate) async fn wait_for_dependencies(
     client: &Client,
     project: &Project,
@@ -225,13 +271,14 @@ pub(crate) async fn wait_for_dependencies(
             }
         };
         match met {
-            Err(error) if !need.required => {
-                out.warning(format_args!("starting workload/{name} although an optional dependency failed: {error:#}"))
-            }
+            Err(error) if !need.required => out.warning(format_args!(
+                "starting workload/{name} although an optional dependency failed: {error:#}"
+            )),
             met => met.with_context(|| {
                 format!(
-                    "workload/{name} and the remaining workloads were not applied: failed waiting for dependency {}",
-other.name()
+                    "workload/{name} and the remaining workloads were not applied: failed waiting \
+                     for dependency {}",
+                    other.name()
                 )
             })?,
         }
@@ -239,8 +286,8 @@ other.name()
     Ok(())
 }
 
-/// Reruns a Compose project's job if its last run failed. Otherwise the services that depend on it could
-/// never start.
+/// Reruns a Compose project's job if its last run failed. Otherwise the services that depend on it
+/// could never start.
 pub(crate) async fn retry_failed(
     client: &Client,
     response: &mut ApplyWorkloadResponse,
@@ -255,15 +302,18 @@ pub(crate) async fn retry_failed(
     Ok(())
 }
 
-/// Whether a scheduler's warning can be hidden because it is normal for a Compose project: a network policy
-/// (`allowFrom`) names a workload that doesn't exist yet, since it is applied later.
+/// Whether a scheduler's warning can be hidden because it is normal for a Compose project: a
+/// network policy (`allowFrom`) names a workload that doesn't exist yet, since it is applied later.
 pub(crate) fn is_expected_warning(warning: &str, response: &ApplyWorkloadResponse) -> bool {
-    response.workload.as_ref().is_some_and(|workload| workload.metadata().labels.contains_key(PROJECT_LABEL))
+    response
+        .workload
+        .as_ref()
+        .is_some_and(|workload| workload.metadata().labels.contains_key(PROJECT_LABEL))
         && warning.starts_with("allowFrom: workload ")
 }
 
-/// Returns the container image for a Compose `build` section, first building it if `policy` requires. Returns
-/// `None` if the cluster lacks the image and building is disabled.
+/// Returns the container image for a Compose `build` section, first building it if `policy`
+/// requires. Returns `None` if the cluster lacks the image and building is disabled.
 async fn ensure_image(
     client: &Client,
     wanted: &dray_compose::ImageBuild,
@@ -288,7 +338,10 @@ async fn ensure_image(
         .context("failed to write the inline Dockerfile")?;
     let options = BuildOptions {
         context: wanted.context.clone(),
-        dockerfile: inline.as_ref().map(|file| file.path().into()).or_else(|| wanted.dockerfile.clone()),
+        dockerfile: inline
+            .as_ref()
+            .map(|file| file.path().into())
+            .or_else(|| wanted.dockerfile.clone()),
         args: wanted.args.iter().map(|(name, value)| format!("{name}={value}")).collect(),
         target: wanted.target.clone(),
         name,

@@ -1,9 +1,5 @@
 //! Sends `Apply` requests, shows their image pulls, and traces their errors back to the manifests.
 
-use crate::cmd::image::progress::ProgressLine;
-use crate::manifest::{Manifest, ManifestProblem, ManifestProblems};
-use crate::output::Printer;
-use crate::wait::with_timeout;
 use anyhow::Context;
 use dray_api::manifest::Definition;
 use dray_client::{CallError, Channel, Client, RESPONSE_BYTES_MAX, request_id};
@@ -13,6 +9,11 @@ use dray_proto::v1::apply_result::Result as Applied;
 use dray_proto::v1::apply_service_client::ApplyServiceClient;
 use dray_proto::v1::{ApplyRequest, ApplyResponse, Document, PullProgress};
 use tonic::{Response, Status, Streaming};
+
+use crate::cmd::image::progress::ProgressLine;
+use crate::manifest::{Manifest, ManifestProblem, ManifestProblems};
+use crate::output::Printer;
+use crate::wait::with_timeout;
 
 /// How often a request is sent if its scheduler or the leader fails during a pull.
 const APPLY_ATTEMPTS: u32 = 3;
@@ -32,7 +33,9 @@ pub(super) async fn apply_manifests(
 ) -> anyhow::Result<Vec<Applied>> {
     let definitions = manifests.iter().map(|manifest| manifest.document.definition.clone());
     send(client, definitions, options, out).await.map_err(|error| match error.downcast_ref() {
-        Some(CallError::Refused(status)) => problems(manifests, status).map_or(error, anyhow::Error::from),
+        Some(CallError::Refused(status)) => {
+            problems(manifests, status).map_or(error, anyhow::Error::from)
+        }
         Some(CallError::Unreachable { .. }) | None => error,
     })
 }
@@ -44,26 +47,36 @@ pub(crate) async fn send(
     options: ApplyRequest,
     out: &mut Printer,
 ) -> anyhow::Result<Vec<Applied>> {
-    let documents = definitions.into_iter().map(|object| Document { object: Some(object) }).collect();
+    let documents =
+        definitions.into_iter().map(|object| Document { object: Some(object) }).collect();
     let request = ApplyRequest { documents, progress: true, request_id: request_id(), ..options };
     let mut attempt = 1;
     loop {
         let opened = client.call(|channel| open(channel, request.clone())).await?;
-        match with_timeout(client, "waiting for the pull", out, async |out| follow(opened, out).await).await {
+        match with_timeout(client, "waiting for the pull", out, async |out| {
+            follow(opened, out).await
+        })
+        .await
+        {
             Err(error) if attempt < APPLY_ATTEMPTS && is_interrupted(&error) => attempt += 1,
             result => return result,
         }
     }
 }
 
-/// Also reads the first message, so that the client fails over if a scheduler fails before any pull.
+/// Also reads the first message, so that the client fails over if a scheduler fails before any
+/// pull.
 async fn open(channel: Channel, request: ApplyRequest) -> Result<Response<Opened>, Status> {
-    let mut service = ApplyServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    let mut service =
+        ApplyServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let mut responses = service.apply(request).await?.into_inner();
     Ok(Response::new((responses.message().await?, responses)))
 }
 
-async fn follow((mut next, mut responses): Opened, out: &mut Printer) -> anyhow::Result<Vec<Applied>> {
+async fn follow(
+    (mut next, mut responses): Opened,
+    out: &mut Printer,
+) -> anyhow::Result<Vec<Applied>> {
     let mut line = ProgressLine::new(out);
     loop {
         let response = next.context("the scheduler closed the stream unexpectedly; try again")?;
@@ -82,11 +95,14 @@ async fn follow((mut next, mut responses): Opened, out: &mut Printer) -> anyhow:
 fn is_interrupted(error: &anyhow::Error) -> bool {
     let Some(CallError::Refused(status)) = error.downcast_ref() else { return false };
     root_cause(status).is_some()
-        || matches!(Reason::of(status), Some(Reason::NoLeader | Reason::NotLeader | Reason::OutcomeUnknown))
+        || matches!(
+            Reason::of(status),
+            Some(Reason::NoLeader | Reason::NotLeader | Reason::OutcomeUnknown)
+        )
 }
 
-/// Converts the error of a refused request into errors in its manifests. Returns `None` if the error isn't caused
-/// by a manifest.
+/// Converts the error of a refused request into errors in its manifests. Returns `None` if the
+/// error isn't caused by a manifest.
 fn problems(manifests: &[Manifest], status: &Status) -> Option<ManifestProblems> {
     let locate = |violation: &Violation| {
         let (index, field) = split_field(&violation.field)?;
@@ -108,8 +124,8 @@ fn stale(manifest: &Manifest) -> ManifestProblem {
     let kind = manifest.kind();
     let name = manifest.name();
     let text = format!(
-        "{kind}/{name} has been modified since this manifest was read; run `clusterctl diff` to see the \
-         changes, or remove `metadata.etag` to apply it anyway"
+        "{kind}/{name} has been modified since this manifest was read; run `clusterctl diff` to \
+         see the changes, or remove `metadata.etag` to apply it anyway"
     );
     manifest.problem("metadata.etag", &text)
 }

@@ -8,8 +8,8 @@ pub(super) struct DetachKeys {
     /// The detach key sequence as written on the command line, such as `ctrl-p,ctrl-q`.
     pub(super) text: String,
     keys: Vec<u8>,
-    /// The part of the detach key sequence typed so far. It is withheld from the container until later input
-    /// completes or breaks the match.
+    /// The part of the detach key sequence typed so far. It is withheld from the container until
+    /// later input completes or breaks the match.
     pending: Vec<u8>,
 }
 
@@ -68,8 +68,16 @@ mod tests {
             let mut keys: DetachKeys = keys.parse().unwrap();
             let (passed, ends): (Vec<_>, Vec<_>) =
                 pieces.iter().map(|piece| keys.filter(piece.as_bytes())).unzip();
-            assert_eq!((passed.concat(), ends.contains(&true)), (expected.into(), detached), "{pieces:?}");
+            assert_eq!(
+                (passed.concat(), ends.contains(&true)),
+                (expected.into(), detached),
+                "{pieces:?}"
+            );
         }
-        assert!(["", "ctrl-", "ctrl-1", "a,,b", "esc"].iter().all(|bad| bad.parse::<DetachKeys>().is_err()));
+        assert!(
+            ["", "ctrl-", "ctrl-1", "a,,b", "esc"]
+                .iter()
+                .all(|bad| bad.parse::<DetachKeys>().is_err())
+        );
     }
 }

@@ -1,5 +1,15 @@
 //! `checkpoint create`: checkpoints a task and waits until the checkpoint is ready.
 
+use std::ops::ControlFlow;
+use std::process::ExitCode;
+
+use anyhow::Context;
+use dray_api::Object as _;
+use dray_client::{Client, request_id};
+use dray_model::namespace::explicit;
+use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
+use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
+
 use super::show;
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::object::{ObjectKind, bare_name, checkpoint_stats};
@@ -7,14 +17,6 @@ use crate::output::migration::reason;
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
-use anyhow::Context;
-use dray_api::Object as _;
-use dray_client::{Client, request_id};
-use dray_model::namespace::explicit;
-use dray_proto::v1::checkpoint_service_client::CheckpointServiceClient;
-use dray_proto::v1::{Checkpoint, CheckpointPhase, CreateCheckpointRequest};
-use std::ops::ControlFlow;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -58,7 +60,11 @@ pub(crate) struct Args {
 }
 
 /// Runs `clusterctl checkpoint create`.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let started = start(args, client).await?;
     if args.dry_run || !args.wait.is_enabled() {
         let how = if args.dry_run { "can be created" } else { "started" };
@@ -67,7 +73,8 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             let task = task(&started);
             let node = &started.node;
             // The name in a dry-run response isn't the one that a real checkpoint would get.
-            let what = if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
+            let what =
+                if args.dry_run { "a checkpoint".into() } else { format!("checkpoint/{name}") };
             out.line(format_args!("{what} {how}: {task} on {node}"))?;
         } else {
             show(started, args.output, out)?;
@@ -87,8 +94,9 @@ async fn start(args: &Args, client: &Client) -> anyhow::Result<Checkpoint> {
         request_id: request_id(),
         validate_only: args.dry_run,
     };
-    let create =
-        async |channel| CheckpointServiceClient::new(channel).create_checkpoint(request.clone()).await;
+    let create = async |channel| {
+        CheckpointServiceClient::new(channel).create_checkpoint(request.clone()).await
+    };
     Ok(client.call(create).await?)
 }
 
@@ -100,10 +108,13 @@ async fn follow(
 ) -> anyhow::Result<ExitCode> {
     let name = started.name();
     let what = format!("waiting for checkpoint/{name} (still in progress)");
-    let over = with_timeout(client, &what, out, async |out| wait_until_finished(client, started, out).await);
+    let over = with_timeout(client, &what, out, async |out| {
+        wait_until_finished(client, started, out).await
+    });
     let Some(ended) = unless_interrupted(over).await? else {
         out.note(format_args!(
-            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint delete {}`",
+            "checkpoint/{name} is still in progress; to cancel it, run `clusterctl checkpoint \
+             delete {}`",
             explicit(&name)
         ));
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
@@ -160,7 +171,10 @@ fn summary(out: &mut Printer, checkpoint: &Checkpoint) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    out.line(format_args!("checkpoint/{name} ready: {task} on {node}, {}", checkpoint_stats(checkpoint)))?;
+    out.line(format_args!(
+        "checkpoint/{name} ready: {task} on {node}, {}",
+        checkpoint_stats(checkpoint)
+    ))?;
     if !checkpoint.leave_running {
         out.note(format_args!(
             "{task} is stopped; to resume it, run `clusterctl checkpoint restore {}`",

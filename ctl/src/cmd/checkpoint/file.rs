@@ -1,11 +1,8 @@
 //! `checkpoint export` and `checkpoint import`: transfer checkpoints to and from local files.
 
-use super::show;
-use crate::cmd::EXIT_INTERRUPTED;
-use crate::error::UsageError;
-use crate::output::text::bytes;
-use crate::output::{Format, Printer};
-use crate::stream::{download, upload};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
 use anyhow::Context;
 use dray_api::Object as _;
 use dray_client::{Client, RetryPolicy};
@@ -16,8 +13,13 @@ use dray_proto::v1::import_checkpoint_request::Message;
 use dray_proto::v1::{ExportCheckpointRequest, ImportCheckpointRequest, ImportCheckpointStart};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+
+use super::show;
+use crate::cmd::EXIT_INTERRUPTED;
+use crate::error::UsageError;
+use crate::output::text::bytes;
+use crate::output::{Format, Printer};
+use crate::stream::{download, upload};
 
 /// Maximum size of a gRPC message in the stream that downloads a checkpoint file.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
@@ -30,8 +32,10 @@ pub(super) async fn export(
     path: Option<&Path>,
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
-    let path = path
-        .map_or_else(|| PathBuf::from(format!("{}.{CHECKPOINT_EXTENSION}", short(name))), Path::to_path_buf);
+    let path = path.map_or_else(
+        || PathBuf::from(format!("{}.{CHECKPOINT_EXTENSION}", short(name))),
+        Path::to_path_buf,
+    );
     anyhow::ensure!(!path.is_dir(), "{} is a directory; specify a file", path.display());
     let request = || ExportCheckpointRequest { name: name.to_owned() };
     let open = async |channel| {
@@ -50,8 +54,8 @@ pub(super) async fn export(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Imports a checkpoint file. If the scheduler fails during the upload, the upload restarts on another
-/// scheduler.
+/// Imports a checkpoint file. If the scheduler fails during the upload, the upload restarts on
+/// another scheduler.
 pub(super) async fn import(
     client: &Client,
     path: &Path,
@@ -60,7 +64,8 @@ pub(super) async fn import(
     format: Format,
     out: &mut Printer,
 ) -> anyhow::Result<()> {
-    let name = qualify(&name.map_or_else(|| name_from_path(path), |name| Ok(name.to_owned()))?, namespace);
+    let name =
+        qualify(&name.map_or_else(|| name_from_path(path), |name| Ok(name.to_owned()))?, namespace);
     let import = async |channel, chunks: BoxStream<'static, _>| {
         let start = Message::Start(ImportCheckpointStart { name: name.clone() });
         let messages = tokio_stream::once(start).chain(chunks.map(Message::Chunk));
@@ -80,7 +85,10 @@ pub(super) async fn import(
 fn name_from_path(path: &Path) -> Result<String, UsageError> {
     let stem = path.file_stem().and_then(|stem| stem.to_str()).filter(|stem| is_label(stem));
     let unusable = || {
-        UsageError(format!("cannot derive a valid checkpoint name from {}; specify --name", path.display()))
+        UsageError(format!(
+            "cannot derive a valid checkpoint name from {}; specify --name",
+            path.display()
+        ))
     };
     stem.map(str::to_owned).ok_or_else(unusable)
 }

@@ -1,4 +1,19 @@
-//! `cluster init`: creates a cluster on this machine, or runs itself on another one over ssh and saves a context.
+//! `cluster init`: creates a cluster on this machine, or runs itself on another one over ssh and
+//! saves a context.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use dray_client::Client;
+use dray_model::installed::SCHEDULER_SOCKET;
+use dray_model::object::user::FIRST_ADMIN;
+use dray_pki::authority::ClusterKey;
+use dray_proto::time;
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::user_service_client::UserServiceClient;
+use dray_proto::v1::{BootstrapClusterRequest, CreateTokenRequest, JoinTokenKind};
 
 use super::key;
 use crate::cluster_status;
@@ -13,18 +28,6 @@ use crate::machine::setup::Setup;
 use crate::machine::{InstallFlags, Machine, SshFlags};
 use crate::output::Printer;
 use crate::output::progress::step;
-use anyhow::{Context as _, Result, ensure};
-use dray_client::Client;
-use dray_model::installed::SCHEDULER_SOCKET;
-use dray_model::object::user::FIRST_ADMIN;
-use dray_pki::authority::ClusterKey;
-use dray_proto::time;
-use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::user_service_client::UserServiceClient;
-use dray_proto::v1::{BootstrapClusterRequest, CreateTokenRequest, JoinTokenKind};
-use std::path::PathBuf;
-use std::process::ExitCode;
-use std::time::Duration;
 
 const FIRST_SCHEDULER: &str = "id = 1\ncluster_cidr = '10.88.0.0/16'";
 const ADMIN_TOKEN_LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -90,14 +93,15 @@ pub(super) async fn run(args: &Args, context: Option<&str>, out: &mut Printer) -
 
 /// Refuses a machine that was reinstalled while its cluster goes on.
 async fn check_not_listed(machine: &Machine) -> Result<()> {
-    let is_here = |server: &String| server.rsplit_once(':').is_some_and(|(ip, _)| machine.has_address(ip));
+    let is_here =
+        |server: &String| server.rsplit_once(':').is_some_and(|(ip, _)| machine.has_address(ip));
     for (name, context) in
         ClientConfig::load()?.contexts.iter().filter(|(_, one)| one.servers.iter().any(is_here))
     {
         ensure!(
             probe(context, context.servers.clone()).await.is_err(),
-            "{machine} was a scheduler of the cluster of context/{name}, which still runs; add it again with \
-             `clusterctl node add --name NAME`, or delete that context"
+            "{machine} was a scheduler of the cluster of context/{name}, which still runs; add it \
+             again with `clusterctl node add --name NAME`, or delete that context"
         );
     }
     Ok(())
@@ -108,8 +112,9 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
     if let Some(file) = &args.for_restore {
         let advice = "if its data is lost, run `clusterctl leave --only scheduler --yes` first";
         ensure!(machine.scheduler.is_none(), "this machine has a scheduler; {advice}");
-        let address =
-            setup.start_scheduler(Some((FIRST_SCHEDULER.parse()?, ClusterKey::load(file)?))).await?;
+        let address = setup
+            .start_scheduler(Some((FIRST_SCHEDULER.parse()?, ClusterKey::load(file)?)))
+            .await?;
         return Ok(out.line(format_args!(
             "the scheduler at {address} is ready for `clusterctl backup restore FILE`"
         ))?);
@@ -127,8 +132,12 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
     let join = async |token: String| setup.join(&token.parse()?).await.map(drop);
     let token = args.labels.request(JoinTokenKind::Node, Some(setup.name.as_str()));
     step(out, "starting the node".into(), with_token(client, token, join)).await?;
-    step(out, format!("waiting for node/{}", setup.name), wait_until_ready(setup.name.as_str(), client))
-        .await?;
+    step(
+        out,
+        format!("waiting for node/{}", setup.name),
+        wait_until_ready(setup.name.as_str(), client),
+    )
+    .await?;
     if args.print_context {
         return out.yaml(&admin_context(client).await?);
     }
@@ -139,7 +148,8 @@ async fn on_this_machine(args: &Args, machine: &Machine, out: &mut Printer) -> R
     Ok(())
 }
 
-/// Returns the cluster's ID. An empty scheduler on a machine that has joined a cluster has lost its data.
+/// Returns the cluster's ID. An empty scheduler on a machine that has joined a cluster has lost its
+/// data.
 async fn bootstrap(machine: &Machine, client: &Client) -> Result<String> {
     let is_new = machine.cluster.is_none() && machine.scheduler_id().is_none_or(|id| id == 1);
     let request = BootstrapClusterRequest { force: false, validate_only: !is_new };
@@ -174,34 +184,45 @@ async fn over_ssh(
     out: &mut Printer,
 ) -> Result<()> {
     let mut settings = args.settings.clone();
-    settings.address = settings.address.or(machine.ssh_address.filter(|_| machine.scheduler.is_none()));
-    let mut command = ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
+    settings.address =
+        settings.address.or(machine.ssh_address.filter(|_| machine.scheduler.is_none()));
+    let mut command =
+        ["cluster", "init", "--print-context", "--skip-checks"].map(String::from).to_vec();
     command.extend(args.labels.labels.iter().map(|(key, value)| format!("--label={key}={value}")));
     command.extend(settings.to_flags());
     let output =
-        step(out, format!("creating the cluster on {machine}"), machine.clusterctl(&command, "")).await?;
+        step(out, format!("creating the cluster on {machine}"), machine.clusterctl(&command, ""))
+            .await?;
     let printed = ClientConfig::parse(&output).ok().and_then(|file| file.get(file.current()).ok());
     // The machine doesn't get to name files on this one.
-    let ClusterContext { servers, token, ca, .. } = printed.context("the machine has printed no context")?;
+    let ClusterContext { servers, token, ca, .. } =
+        printed.context("the machine has printed no context")?;
     let mut context = ClusterContext { servers, token, ca, ..Default::default() };
     let reached = reach(&mut context, destination).await;
     let name = save_context(context, name, reached.is_ok())?;
     let client = reached.with_context(|| {
-        format!("the cluster is ready, and context/{name} was saved, but this machine can't reach the scheduler's port")
+        format!(
+            "the cluster is ready, and context/{name} was saved, but this machine can't reach the \
+             scheduler's port"
+        )
     })?;
     let cluster_id = cluster_status::status(&client).await?.cluster_id;
     out.line(format_args!("cluster {cluster_id} is ready; switched to context/{name}"))?;
     key::save_copy(&cluster_id, &client, out).await
 }
 
-/// Returns a client for the context. If the scheduler is behind NAT, makes the context use the host name of ssh.
+/// Returns a client for the context. If the scheduler is behind NAT, makes the context use the host
+/// name of ssh.
 async fn reach(context: &mut ClusterContext, destination: &str) -> Result<Client> {
     let error = match probe(context, context.servers.clone()).await {
         Ok(client) => return Ok(client),
         Err(error) => error,
     };
-    let host =
-        destination.trim_start_matches("ssh://").rsplit('@').next().and_then(|host| host.split(':').next());
+    let host = destination
+        .trim_start_matches("ssh://")
+        .rsplit('@')
+        .next()
+        .and_then(|host| host.split(':').next());
     let port = context.servers.first().and_then(|server| server.rsplit(':').next());
     let servers = vec![format!("{}:{}", host.unwrap_or_default(), port.unwrap_or_default())];
     let client = probe(context, servers.clone()).await.map_err(|_| error)?;
@@ -212,8 +233,14 @@ async fn reach(context: &mut ClusterContext, destination: &str) -> Result<Client
 /// Returns a client for `server` if that accepts the context's credentials.
 async fn probe(context: &ClusterContext, server: Vec<String>) -> Result<Client> {
     let ClusterContext { token, ca: saved_ca, cert_dir, .. } = context.clone();
-    let connection =
-        Connection { server, token, saved_ca, cert_dir, timeout: Some(PROBE_TIMEOUT), ..Default::default() };
+    let connection = Connection {
+        server,
+        token,
+        saved_ca,
+        cert_dir,
+        timeout: Some(PROBE_TIMEOUT),
+        ..Default::default()
+    };
     let client = connection.client()?;
     cluster_status::status(&client).await?;
     Ok(client)
@@ -223,8 +250,10 @@ async fn probe(context: &ClusterContext, server: Vec<String>) -> Result<Client> 
 fn save_context(new: ClusterContext, name: Option<&str>, works: bool) -> Result<String> {
     let mut config = ClientConfig::load()?;
     let name = name.unwrap_or(DEFAULT_CONTEXT);
-    let names = (1..).map(|number| if number == 1 { name.to_owned() } else { format!("{name}-{number}") });
-    let is_usable = |name: &String| config.get(name).ok().is_none_or(|old| works && old.is_renewed_by(&new));
+    let names =
+        (1..).map(|number| if number == 1 { name.to_owned() } else { format!("{name}-{number}") });
+    let is_usable =
+        |name: &String| config.get(name).ok().is_none_or(|old| works && old.is_renewed_by(&new));
     let name = names.into_iter().find(is_usable).context("no name is free")?;
     let namespace = config.contexts.get(&name).and_then(|old| old.namespace.clone());
     config.contexts.insert(name.clone(), ClusterContext { namespace, ..new });

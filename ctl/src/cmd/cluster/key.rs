@@ -1,11 +1,9 @@
 //! `cluster key`, `cluster rotate-key` and `cluster certificate`.
 
-use crate::cluster_status::best_status;
-use crate::connection::Connection;
-use crate::context::{ClientConfig, key_path};
-use crate::output::Printer;
-use crate::output::progress::Spinner;
-use crate::wait::{WaitFlags, with_timeout};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
 use anyhow::{Result, bail, ensure};
 use dray_client::Client;
 use dray_model::ids::is_label;
@@ -13,9 +11,13 @@ use dray_pki::authority::{CertificateSubject, ClusterKey};
 use dray_pki::tls::{CertificateFiles, Peer};
 use dray_proto::v1::trust_service_client::TrustServiceClient;
 use dray_proto::v1::{Cluster, GetClusterKeyRequest, RotateClusterKeyRequest, User};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
-use std::time::Duration;
+
+use crate::cluster_status::best_status;
+use crate::connection::Connection;
+use crate::context::{ClientConfig, key_path};
+use crate::output::Printer;
+use crate::output::progress::Spinner;
+use crate::wait::{WaitFlags, with_timeout};
 
 const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -66,16 +68,26 @@ pub(super) async fn print(client: &Client, out: &mut Printer) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-pub(super) async fn issue(args: &CertificateArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+pub(super) async fn issue(
+    args: &CertificateArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<ExitCode> {
     let name = &args.user;
-    let is_allowed = client.get::<User>(name).await?.spec.is_some_and(|spec| spec.allow_certificate);
+    let is_allowed =
+        client.get::<User>(name).await?.spec.is_some_and(|spec| spec.allow_certificate);
     ensure!(
         is_allowed,
-        "user/{name} may not use certificates; run `clusterctl user set {name} --allow-certificate`"
+        "user/{name} may not use certificates; run `clusterctl user set {name} \
+         --allow-certificate`"
     );
     let subject = CertificateSubject::new(Peer::User(args.user.clone()), args.ttl);
     fetch(client).await?.credentials(&subject)?.save(&CertificateFiles::in_dir(&args.dir))?;
-    out.line(format_args!("{} has the certificate and key of user/{}", args.dir.display(), args.user))?;
+    out.line(format_args!(
+        "{} has the certificate and key of user/{}",
+        args.dir.display(),
+        args.user
+    ))?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -116,7 +128,8 @@ pub(super) async fn rotate(
     .await?;
     out.line(format_args!("cluster key {} is in use", started.number))?;
     out.note(
-        "Client certificates and join tokens must be issued again. Other users' contexts work, but also trust the old key",
+        "Client certificates and join tokens must be issued again. Other users' contexts work, \
+         but also trust the old key",
     );
     Ok(ExitCode::SUCCESS)
 }
@@ -140,13 +153,17 @@ pub(super) async fn save_copy(cluster_id: &str, client: &Client, out: &mut Print
     ensure!(cluster_id.chars().all(|c| c.is_ascii_hexdigit()), "invalid cluster ID {cluster_id:?}");
     let path = key_path(cluster_id)?;
     replace_predecessor(&path, &fetch(client).await?)?;
-    out.note(format_args!("The cluster key is in {}. Keep it safe: a restore needs it", path.display()));
+    out.note(format_args!(
+        "The cluster key is in {}. Keep it safe: a restore needs it",
+        path.display()
+    ));
     Ok(())
 }
 
 /// Writes a key file, unless that would lose a key: another cluster may claim this one's ID.
 fn replace_predecessor(path: &Path, key: &ClusterKey) -> Result<()> {
-    let is_successor = ClusterKey::load(path).ok().is_none_or(|old| key.text().starts_with(&old.text()));
+    let is_successor =
+        ClusterKey::load(path).ok().is_none_or(|old| key.text().starts_with(&old.text()));
     ensure!(
         is_successor,
         "{} has a key that the cluster lacks; move it, and save `clusterctl cluster key`",
@@ -167,7 +184,9 @@ pub(super) fn check_copy(status: &Cluster, out: &mut Printer) {
 }
 
 async fn fetch(client: &Client) -> Result<ClusterKey> {
-    let get = async |channel| TrustServiceClient::new(channel).get_cluster_key(GetClusterKeyRequest {}).await;
+    let get = async |channel| {
+        TrustServiceClient::new(channel).get_cluster_key(GetClusterKeyRequest {}).await
+    };
     Ok(ClusterKey::parse(&client.call(get).await?.text)?)
 }
 

@@ -1,4 +1,17 @@
-//! `cluster reboot`, `cluster upgrade` and `cluster maintenance`: start and follow a rolling maintenance.
+//! `cluster reboot`, `cluster upgrade` and `cluster maintenance`: start and follow a rolling
+//! maintenance.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use dray_api::json::Json;
+use dray_client::{CallError, Client, request_id};
+use dray_proto::time::duration;
+use dray_proto::v1::maintenance_service_client::MaintenanceServiceClient;
+use dray_proto::v1::{
+    self as wire, Maintenance, MaintenancePhase, MaintenanceStep, StartMaintenanceRequest,
+};
 
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::object::{ObjectKind, bare_name};
@@ -9,14 +22,6 @@ use crate::output::table::plain;
 use crate::output::{Printer, enum_name};
 use crate::stream::container::ReportFormat;
 use crate::wait::{WaitFlags, unless_interrupted, with_timeout};
-use anyhow::{Result, bail};
-use dray_api::json::Json;
-use dray_client::{CallError, Client, request_id};
-use dray_proto::time::duration;
-use dray_proto::v1::maintenance_service_client::MaintenanceServiceClient;
-use dray_proto::v1::{self as wire, Maintenance, MaintenancePhase, MaintenanceStep, StartMaintenanceRequest};
-use std::process::ExitCode;
-use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -129,7 +134,11 @@ enum Action {
     Cancel,
 }
 
-pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+pub(super) async fn reboot(
+    args: &RebootArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<ExitCode> {
     let request = StartMaintenanceRequest {
         reboot: true,
         command: args.run.clone().unwrap_or_default(),
@@ -138,27 +147,50 @@ pub(super) async fn reboot(args: &RebootArgs, client: &Client, out: &mut Printer
     start(&args.start, request, client, out).await
 }
 
-pub(super) async fn upgrade(args: &UpgradeArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
-    let request = StartMaintenanceRequest { reboot: !args.no_reboot, upgrade: true, ..Default::default() };
+pub(super) async fn upgrade(
+    args: &UpgradeArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<ExitCode> {
+    let request =
+        StartMaintenanceRequest { reboot: !args.no_reboot, upgrade: true, ..Default::default() };
     start(&args.start, request, client, out).await
 }
 
-pub(super) async fn control(args: &MaintenanceArgs, client: &Client, out: &mut Printer) -> Result<ExitCode> {
+pub(super) async fn control(
+    args: &MaintenanceArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> Result<ExitCode> {
     let request_id = request_id();
     let validate_only = false;
     let call = async |channel| {
         let mut service = MaintenanceServiceClient::new(channel);
         let request_id = request_id.clone();
         match args.action {
-            Action::Status | Action::Follow => service.get_maintenance(wire::GetMaintenanceRequest {}).await,
+            Action::Status | Action::Follow => {
+                service.get_maintenance(wire::GetMaintenanceRequest {}).await
+            }
             Action::Pause => {
-                service.pause_maintenance(wire::PauseMaintenanceRequest { request_id, validate_only }).await
+                service
+                    .pause_maintenance(wire::PauseMaintenanceRequest { request_id, validate_only })
+                    .await
             }
             Action::Resume => {
-                service.resume_maintenance(wire::ResumeMaintenanceRequest { request_id, validate_only }).await
+                service
+                    .resume_maintenance(wire::ResumeMaintenanceRequest {
+                        request_id,
+                        validate_only,
+                    })
+                    .await
             }
             Action::Cancel => {
-                service.cancel_maintenance(wire::CancelMaintenanceRequest { request_id, validate_only }).await
+                service
+                    .cancel_maintenance(wire::CancelMaintenanceRequest {
+                        request_id,
+                        validate_only,
+                    })
+                    .await
             }
         }
     };
@@ -181,7 +213,11 @@ async fn start(
     out: &mut Printer,
 ) -> Result<ExitCode> {
     let request = StartMaintenanceRequest {
-        nodes: args.nodes.iter().map(|node| bare_name(ObjectKind::Node, node)).collect::<Result<_, _>>()?,
+        nodes: args
+            .nodes
+            .iter()
+            .map(|node| bare_name(ObjectKind::Node, node))
+            .collect::<Result<_, _>>()?,
         label_selector: args.selector.clone().unwrap_or_default(),
         step_timeout: duration(args.step_timeout),
         connections_timeout: duration(args.connections),
@@ -214,7 +250,9 @@ async fn start(
         ));
     }
     for id in &plan.skipped_schedulers {
-        out.note(format_args!("scheduler {id} is on a machine without a node agent, which is left alone"));
+        out.note(format_args!(
+            "scheduler {id} is on a machine without a node agent, which is left alone"
+        ));
     }
     if is_blocked {
         bail!("nothing was changed, because not every machine can go down");
@@ -234,9 +272,10 @@ async fn start(
 const GOES_ON: &str = "the maintenance goes on; see `clusterctl cluster maintenance`";
 
 async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Result<ExitCode> {
-    let following = with_timeout(client, "waiting for the maintenance, which goes on", out, async |out| {
-        until_stopped(client, out).await
-    });
+    let following =
+        with_timeout(client, "waiting for the maintenance, which goes on", out, async |out| {
+            until_stopped(client, out).await
+        });
     let Some(ended) = unless_interrupted(following).await? else {
         out.note(GOES_ON);
         return Ok(ExitCode::from(EXIT_INTERRUPTED));
@@ -244,14 +283,17 @@ async fn follow(client: &Client, format: ReportFormat, out: &mut Printer) -> Res
     if matches!(format, ReportFormat::Json) {
         print(&ended, format, out)?;
     }
-    let done = ended.machines.iter().filter(|machine| machine.step() == MaintenanceStep::Done).count();
+    let done =
+        ended.machines.iter().filter(|machine| machine.step() == MaintenanceStep::Done).count();
     let all = ended.machines.len();
     match ended.phase() {
         MaintenancePhase::Completed if matches!(format, ReportFormat::Table) => {
             out.line(format_args!("maintenance completed on {all} of {all} machines"))?
         }
         MaintenancePhase::Completed => {}
-        MaintenancePhase::Canceled => bail!("the maintenance was canceled after {done} of {all} machines"),
+        MaintenancePhase::Canceled => {
+            bail!("the maintenance was canceled after {done} of {all} machines")
+        }
         _ => bail!(
             "the maintenance has stopped after {done} of {all} machines: {}\nrun `clusterctl cluster maintenance resume`, or `cancel`",
             printable(&ended.message, "\n")
@@ -265,7 +307,9 @@ async fn until_stopped(client: &Client, out: &mut Printer) -> Result<Maintenance
     let mut shown = None;
     loop {
         let call = async |channel| {
-            MaintenanceServiceClient::new(channel).get_maintenance(wire::GetMaintenanceRequest {}).await
+            MaintenanceServiceClient::new(channel)
+                .get_maintenance(wire::GetMaintenanceRequest {})
+                .await
         };
         match client.call(call).await {
             Ok(now) if now.phase() != MaintenancePhase::Running => return Ok(now),
@@ -321,7 +365,8 @@ fn table(maintenance: &Maintenance) -> String {
         } else {
             format!("Blocked: {}", machine.blocker)
         };
-        let scheduler = if machine.scheduler == 0 { "-".into() } else { machine.scheduler.to_string() };
+        let scheduler =
+            if machine.scheduler == 0 { "-".into() } else { machine.scheduler.to_string() };
         vec![machine.node.clone(), machine.tasks.to_string(), scheduler, step]
     };
     plain(&["NODE", "TASKS", "SCHEDULER", "STEP"], maintenance.machines.iter().map(row).collect())

@@ -1,16 +1,19 @@
 //! `cluster recover` and `cluster resume`.
 
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use dray_client::{Client, request_id};
+use dray_proto::v1::cluster_service_client::ClusterServiceClient;
+use dray_proto::v1::{RecoverClusterRequest, ResumeClusterRequest, ResumeClusterResponse};
+
 use crate::cluster_status::{best_status, status};
 use crate::output::progress::Spinner;
 use crate::output::{Format, Printer};
 use crate::render::status::has_leader;
-use dray_client::{Client, request_id};
-use dray_proto::v1::cluster_service_client::ClusterServiceClient;
-use dray_proto::v1::{RecoverClusterRequest, ResumeClusterRequest, ResumeClusterResponse};
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
-/// How long to wait for the nodes' reports. An agent tries one scheduler per second, or in three if it times out.
+/// How long to wait for the nodes' reports. An agent tries one scheduler per second, or in three if
+/// it times out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A large cluster can have more differences than fit into a gRPC message of the default size.
@@ -55,7 +58,8 @@ pub(crate) struct ResumeArgs {
     /// Confirm whatever the nodes report
     #[arg(short, long, conflicts_with = "confirm")]
     yes: bool,
-    /// Resume although nodes haven't reported. Their machines must be off, or their tasks may run twice
+    /// Resume although nodes haven't reported. Their machines must be off, or their tasks may run
+    /// twice
     #[arg(long)]
     ignore_missing_nodes: bool,
     /// Output format
@@ -69,8 +73,10 @@ pub(super) async fn recover(
     out: &mut Printer,
 ) -> anyhow::Result<ExitCode> {
     // A failover must not repeat the call on a second scheduler.
-    let survivor =
-        best_status(client).await?.0.ok_or_else(|| anyhow::anyhow!("no scheduler responds in time"))?;
+    let survivor = best_status(client)
+        .await?
+        .0
+        .ok_or_else(|| anyhow::anyhow!("no scheduler responds in time"))?;
     let request = RecoverClusterRequest { validate_only: !args.yes };
     let done = survivor
         .call(async |channel| ClusterServiceClient::new(channel).recover_cluster(request).await)
@@ -82,7 +88,8 @@ pub(super) async fn recover(
             "scheduler/{id} would be the only scheduler; to be removed for good: {removed}"
         ))?;
         out.note(
-            "Nothing was changed. If the others won't come back, run `clusterctl cluster recover --yes`",
+            "Nothing was changed. If the others won't come back, run `clusterctl cluster recover \
+             --yes`",
         );
         return Ok(ExitCode::FAILURE);
     }
@@ -112,7 +119,12 @@ pub(super) async fn resume(
     let etag = args.confirm.map(|code| code.to_string()).unwrap_or_default();
     let done = call(
         client,
-        ResumeClusterRequest { request_id: request_id(), validate_only: false, ignore_missing_nodes, etag },
+        ResumeClusterRequest {
+            request_id: request_id(),
+            validate_only: false,
+            ignore_missing_nodes,
+            etag,
+        },
     )
     .await?;
     show(&done, args.output, out)?;
@@ -124,8 +136,11 @@ pub(super) async fn resume(
 
 async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::Result<()> {
     wait_for_reports(client, out).await?;
-    let request =
-        ResumeClusterRequest { validate_only: true, ignore_missing_nodes: true, ..Default::default() };
+    let request = ResumeClusterRequest {
+        validate_only: true,
+        ignore_missing_nodes: true,
+        ..Default::default()
+    };
     let planned = call(client, request).await?;
     show(&planned, format, out)?;
     let confirm = format!("clusterctl cluster resume --confirm {}", planned.etag);
@@ -134,8 +149,9 @@ async fn preview(client: &Client, format: Format, out: &mut Printer) -> anyhow::
     } else {
         out.warning(format_args!("no report from {}", list(&planned.missing_nodes)));
         out.note(format_args!(
-            "The cluster is on hold. Start those agents, with this scheduler in their `schedulers`. If their machines are \
-             off for good, run `{confirm} --ignore-missing-nodes`"
+            "The cluster is on hold. Start those agents, with this scheduler in their \
+             `schedulers`. If their machines are off for good, run `{confirm} \
+             --ignore-missing-nodes`"
         ));
     }
     Ok(())
@@ -146,18 +162,26 @@ async fn wait_for_reports(client: &Client, out: &mut Printer) -> anyhow::Result<
     let started = Instant::now();
     while started.elapsed() < REPORT_TIMEOUT {
         let cluster = status(client).await?;
-        let Some(hold) =
-            cluster.hold.as_ref().filter(|hold| !hold.missing_nodes.is_empty() || !has_leader(&cluster))
+        let Some(hold) = cluster
+            .hold
+            .as_ref()
+            .filter(|hold| !hold.missing_nodes.is_empty() || !has_leader(&cluster))
         else {
             break;
         };
-        waiting.set_message(out, format!("waiting for the reports of {} nodes", hold.missing_nodes.len()));
+        waiting.set_message(
+            out,
+            format!("waiting for the reports of {} nodes", hold.missing_nodes.len()),
+        );
         tokio::time::sleep(REPORT_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn call(client: &Client, request: ResumeClusterRequest) -> anyhow::Result<ResumeClusterResponse> {
+async fn call(
+    client: &Client,
+    request: ResumeClusterRequest,
+) -> anyhow::Result<ResumeClusterResponse> {
     let resume = async |channel| {
         ClusterServiceClient::new(channel)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
@@ -174,7 +198,8 @@ fn show(response: &ResumeClusterResponse, format: Format, out: &mut Printer) -> 
             Ok(out.line("the nodes run what the schedulers' state says")?)
         }
         _ => {
-            let rows = response.differences.iter().map(|one| vec![one.object.clone(), one.change.clone()]);
+            let rows =
+                response.differences.iter().map(|one| vec![one.object.clone(), one.change.clone()]);
             Ok(out.table(&["OBJECT", "DIFFERENCE"], rows)?)
         }
     }

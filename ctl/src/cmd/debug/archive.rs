@@ -1,15 +1,16 @@
-//! Writes a `tar.gz` file that only its owner can read. The file has a temporary name in the destination
-//! directory until it is complete, and never overwrites another file. Dropping an unfinished archive removes
-//! it.
+//! Writes a `tar.gz` file that only its owner can read. The file has a temporary name in the
+//! destination directory until it is complete, and never overwrites another file. Dropping an
+//! unfinished archive removes it.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use std::fs::{self, File};
-use std::io::Write;
-use std::path::{Path, PathBuf};
 use tempfile::TempPath;
 
 /// File mode of the files in the support bundle's archive: accessible only to the owner.
@@ -25,8 +26,8 @@ pub(super) struct BundleArchive {
 }
 
 impl BundleArchive {
-    /// Creates a support bundle archive that will be saved as `to`, with all its entries under the directory
-    /// `top`.
+    /// Creates a support bundle archive that will be saved as `to`, with all its entries under the
+    /// directory `top`.
     pub(super) fn create(to: &Path, top: &str, now_s: u64) -> Result<BundleArchive> {
         if to.symlink_metadata().is_ok() {
             return already_exists(to);
@@ -35,7 +36,8 @@ impl BundleArchive {
         let dir = to.with_file_name(".");
         let prefix = format!(".{top}-");
         let temp = tempfile::Builder::new().prefix(&prefix).suffix(".partial").tempfile_in(dir);
-        let (file, temp) = temp.with_context(|| format!("failed to create {}", to.display()))?.into_parts();
+        let (file, temp) =
+            temp.with_context(|| format!("failed to create {}", to.display()))?.into_parts();
         let tar = tar::Builder::new(GzEncoder::new(file, Compression::default()));
         Ok(BundleArchive { tar, temp, destination: to.to_owned(), root_dir: top.to_owned(), now_s })
     }
@@ -46,7 +48,8 @@ impl BundleArchive {
         header.set_mode(ARCHIVE_MODE);
         header.set_mtime(self.now_s);
         header.set_size(content.len() as u64);
-        let added = self.tar.append_data(&mut header, Path::new(&self.root_dir).join(name), content);
+        let added =
+            self.tar.append_data(&mut header, Path::new(&self.root_dir).join(name), content);
         added.with_context(|| format!("failed to add {name} to {}", self.temp.display()))
     }
 
@@ -83,8 +86,9 @@ fn already_exists<T>(to: &Path) -> Result<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
 
     fn names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap();
@@ -104,8 +108,11 @@ mod tests {
         assert_eq!(names(dir.path()), ["a.tar.gz"]);
         let gzip = flate2::read::GzDecoder::new(File::open(&to).unwrap());
         let mut unpacked = tar::Archive::new(gzip);
-        let paths: Vec<_> =
-            unpacked.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().into_owned()).collect();
+        let paths: Vec<_> = unpacked
+            .entries()
+            .unwrap()
+            .map(|entry| entry.unwrap().path().unwrap().into_owned())
+            .collect();
         assert_eq!(paths, [Path::new("a/logs/x.log")]);
     }
 
@@ -127,6 +134,9 @@ mod tests {
         for error in [late.finish().err(), BundleArchive::create(&to, "a", 1).err()] {
             assert!(error.unwrap().to_string().contains("already exists"));
         }
-        assert_eq!((fs::read(&to).unwrap().as_slice(), names(dir.path()).len()), (b"theirs".as_slice(), 1));
+        assert_eq!(
+            (fs::read(&to).unwrap().as_slice(), names(dir.path()).len()),
+            (b"theirs".as_slice(), 1)
+        );
     }
 }

@@ -1,9 +1,21 @@
 //! Collects the parts of a support bundle, one at a time.
 //!
-//! A part that can't be collected is recorded in `errors.txt` and skipped. Only a failure to write the
-//! archive is fatal.
+//! A part that can't be collected is recorded in `errors.txt` and skipped. Only a failure to write
+//! the archive is fatal.
 
 mod logs;
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use dray_client::{CallError, Client};
+use dray_linux::clock::unix_ms;
+use dray_local::Cluster;
+use dray_proto::v1 as wire;
+use serde::Serialize;
+use tonic::Code;
 
 use super::archive::BundleArchive;
 use super::redact::Redactor;
@@ -19,22 +31,13 @@ use crate::output::Printer;
 use crate::output::progress::Spinner;
 use crate::render;
 use crate::render::status::StatusView;
-use anyhow::{Context, Result};
-use dray_client::{CallError, Client};
-use dray_linux::clock::unix_ms;
-use dray_local::Cluster;
-use dray_proto::v1 as wire;
-use serde::Serialize;
-use std::fmt::Display;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tonic::Code;
 
 /// Per-request timeout when `--timeout` isn't set.
 const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Shorter timeout for a support bundle's remaining API requests once one has timed out.
 const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of bytes that a support bundle includes from the end of each scheduler or node agent log.
+/// Maximum number of bytes that a support bundle includes from the end of each scheduler or node
+/// agent log.
 const DAEMON_LOG_BYTES: u64 = 8 << 20;
 
 /// Collects diagnostic data into a support bundle.
@@ -51,8 +54,8 @@ pub(super) struct BundleCollector<'a> {
 
 /// The result of collecting a support bundle.
 pub(super) struct CollectedBundle {
-    /// The support bundle's `tar.gz` archive. The caller must still call `finish` to flush it and give it its
-    /// final name.
+    /// The support bundle's `tar.gz` archive. The caller must still call `finish` to flush it and
+    /// give it its final name.
     pub(super) archive: BundleArchive,
     pub(super) parts: BundleSummary,
     /// One message for each part of the support bundle that couldn't be collected, with the reason.
@@ -61,8 +64,8 @@ pub(super) struct CollectedBundle {
     pub(super) files_collected: usize,
 }
 
-/// Two API clients for the same cluster: one with the normal timeout, and one with a short timeout for use
-/// after a request has timed out.
+/// Two API clients for the same cluster: one with the normal timeout, and one with a short timeout
+/// for use after a request has timed out.
 struct Clients {
     normal: Client,
     short_timeout: Client,
@@ -77,7 +80,8 @@ fn clients(connection: &Connection) -> Result<Clients> {
     })
 }
 
-/// Whether the error means that the server is unreachable or timed out, so another long wait is pointless.
+/// Whether the error means that the server is unreachable or timed out, so another long wait is
+/// pointless.
 pub(super) fn is_unresponsive(error: &CallError) -> bool {
     matches!(error.code(), None | Some(Code::Unavailable | Code::DeadlineExceeded))
 }
@@ -94,8 +98,13 @@ impl<'a> BundleCollector<'a> {
         BundleCollector { archive, parts, secrets, lists, missing, files_collected, out, waiting }
     }
 
-    /// Collects the cluster state, task logs if `logs` is set, and the daemon logs of a local cluster.
-    pub(super) async fn collect(mut self, connection: &Connection, logs: bool) -> Result<CollectedBundle> {
+    /// Collects the cluster state, task logs if `logs` is set, and the daemon logs of a local
+    /// cluster.
+    pub(super) async fn collect(
+        mut self,
+        connection: &Connection,
+        logs: bool,
+    ) -> Result<CollectedBundle> {
         match clients(connection) {
             Ok(clients) => self.cluster(&clients, logs).await?,
             Err(error) => {
@@ -119,8 +128,8 @@ impl<'a> BundleCollector<'a> {
         Ok(CollectedBundle { archive, parts, missing, files_collected })
     }
 
-    /// Adds the cluster status, the object lists, `describe` output and task logs to the support bundle,
-    /// using the scheduler API.
+    /// Adds the cluster status, the object lists, `describe` output and task logs to the support
+    /// bundle, using the scheduler API.
     async fn cluster(&mut self, clients: &Clients, logs: bool) -> Result<()> {
         self.show_progress("fetching the scheduler status");
         let status = match status(&clients.normal).await {
@@ -178,7 +187,11 @@ impl<'a> BundleCollector<'a> {
 
     fn add_status(&mut self, status: Option<&wire::Cluster>) -> Result<()> {
         let Some(status) = status else { return Ok(()) };
-        let view = json(&StatusView::of(status, self.list(ObjectKind::Node), self.list(ObjectKind::Task)))?;
+        let view = json(&StatusView::of(
+            status,
+            self.list(ObjectKind::Node),
+            self.list(ObjectKind::Task),
+        ))?;
         self.add("status.json", &view)
     }
 
@@ -198,7 +211,8 @@ impl<'a> BundleCollector<'a> {
             let (chosen, left_out) = objects_to_describe(objects);
             too_many += left_out;
             for object in chosen {
-                let name = format!("describe/{}-{}.txt", kind.singular(), file_name(&object.name()));
+                let name =
+                    format!("describe/{}-{}.txt", kind.singular(), file_name(&object.name()));
                 texts.push((name, render::describe(object, &self.parts_of(object), unix_ms())?));
             }
         }
@@ -209,7 +223,9 @@ impl<'a> BundleCollector<'a> {
         if too_many > 0 {
             self.record_missing(
                 "describe/",
-                format_args!("skipped {too_many} objects (limit: {MAX_DESCRIBED_PER_KIND} per kind)"),
+                format_args!(
+                    "skipped {too_many} objects (limit: {MAX_DESCRIBED_PER_KIND} per kind)"
+                ),
             );
         }
         Ok(())
@@ -223,7 +239,10 @@ impl<'a> BundleCollector<'a> {
     async fn task_logs(&mut self, client: &Client) -> Result<()> {
         // Without the workloads, the values to redact are unknown.
         if self.list(ObjectKind::Workload).is_none() {
-            self.record_missing("logs/", "skipped because the `env:` values to redact could not be fetched");
+            self.record_missing(
+                "logs/",
+                "skipped because the `env:` values to redact could not be fetched",
+            );
             return Ok(());
         }
         let tasks = self.list(ObjectKind::Task).unwrap_or_default().to_vec();
@@ -249,20 +268,22 @@ impl<'a> BundleCollector<'a> {
         if !logs.is_empty() && self.list(ObjectKind::Workload).is_none() {
             self.record_missing(
                 "daemons/",
-                "not redacted because the `env:` values could not be fetched; these logs usually contain none",
+                "not redacted because the `env:` values could not be fetched; these logs usually \
+                 contain none",
             );
         }
         for (name, path) in logs {
             self.show_progress(format_args!("reading the log of {name}"));
-            match tail::read_tail(&path, DAEMON_LOG_BYTES).with_context(|| path.display().to_string()) {
+            match tail::read_tail(&path, DAEMON_LOG_BYTES)
+                .with_context(|| path.display().to_string())
+            {
                 Ok(text) => {
                     let clean = self.secrets.redact(&text);
                     self.add(&format!("daemons/{name}.log"), &clean)?;
                     self.parts.daemon_logs += 1;
                 }
-                Err(error) => {
-                    self.record_missing(format_args!("daemons/{name}.log"), format_args!("{error:#}"))
-                }
+                Err(error) => self
+                    .record_missing(format_args!("daemons/{name}.log"), format_args!("{error:#}")),
             }
         }
         Ok(())
@@ -292,7 +313,8 @@ impl<'a> BundleCollector<'a> {
     }
 }
 
-/// Returns the name and log path of each daemon of the local cluster in `dir`. Empty if there is no cluster.
+/// Returns the name and log path of each daemon of the local cluster in `dir`. Empty if there is no
+/// cluster.
 fn daemon_logs(dir: &Path) -> Result<Vec<(String, PathBuf)>> {
     let Some(cluster) = Cluster::open(dir)? else { return Ok(Vec::new()) };
     let layout = cluster.layout();

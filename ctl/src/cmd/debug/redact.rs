@@ -1,31 +1,34 @@
 //! Redacts environment variable values from the contents of a support bundle. Does no I/O.
 //!
-//! Every `env` value in a workload spec is replaced, and all other text is searched for the same values. The
-//! search skips short values and values equal to an object name, since those also occur in text for other
-//! reasons.
+//! Every `env` value in a workload spec is replaced, and all other text is searched for the same
+//! values. The search skips short values and values equal to an object name, since those also occur
+//! in text for other reasons.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_proto::v1 as wire;
 
 use crate::object::Object;
-use dray_proto::v1 as wire;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Placeholder for a redacted value.
 pub(super) const REDACTED: &str = "<redacted>";
-/// Minimum length in bytes of an environment variable value that is redacted from free text such as logs.
-/// Redacting `true` or `80` would make the text unreadable.
+/// Minimum length in bytes of an environment variable value that is redacted from free text such as
+/// logs. Redacting `true` or `80` would make the text unreadable.
 const MIN_VALUE_BYTES: usize = 6;
 
-/// Finds and redacts environment variable values. Deliberately not `Debug`, so that the values are never
-/// printed.
+/// Finds and redacts environment variable values. Deliberately not `Debug`, so that the values are
+/// never printed.
 #[derive(Default)]
 pub(super) struct Redactor {
-    /// The environment variable values to redact, indexed by their first bytes. Values with the same prefix
-    /// are sorted longest first.
+    /// The environment variable values to redact, indexed by their first bytes. Values with the
+    /// same prefix are sorted longest first.
     by_prefix: BTreeMap<[u8; MIN_VALUE_BYTES], Vec<Vec<u8>>>,
 }
 
 impl Redactor {
-    /// Creates a redactor for the environment variable values in the specs of these cluster objects. Values
-    /// equal to an object's name are skipped, since names appear in text for other reasons.
+    /// Creates a redactor for the environment variable values in the specs of these cluster
+    /// objects. Values equal to an object's name are skipped, since names appear in text for other
+    /// reasons.
     pub(super) fn from_objects<'a>(objects: impl Iterator<Item = &'a Object> + Clone) -> Redactor {
         let names: BTreeSet<String> = objects.clone().map(|object| object.name()).collect();
         let mut secrets = Redactor::default();
@@ -62,7 +65,8 @@ impl Redactor {
         clean
     }
 
-    /// Returns the length of the longest environment variable value to redact that `text` starts with.
+    /// Returns the length of the longest environment variable value to redact that `text` starts
+    /// with.
     fn match_len(&self, text: &[u8]) -> Option<usize> {
         let alike = self.by_prefix.get(text.first_chunk()?)?;
         alike.iter().find(|value| text.starts_with(value)).map(Vec::len)
@@ -73,7 +77,8 @@ impl Redactor {
         String::from_utf8_lossy(&self.redact(text.as_bytes())).into_owned()
     }
 
-    /// Redacts environment variable values from a cluster object's spec and status messages, in place.
+    /// Redacts environment variable values from a cluster object's spec and status messages, in
+    /// place.
     pub(super) fn redact_object(&self, object: &mut Object) {
         let clean = |text: &mut String| *text = self.redact_text(text);
         redact_spec_env(object.spec_mut()).into_iter().for_each(clean);
@@ -82,8 +87,8 @@ impl Redactor {
     }
 }
 
-/// Returns the messages of an object's conditions, and a workload's failures. Both quote other texts, such as
-/// a container's last log lines.
+/// Returns the messages of an object's conditions, and a workload's failures. Both quote other
+/// texts, such as a container's last log lines.
 fn status_texts(object: &mut Object) -> Vec<&mut String> {
     let (conditions, failures) = match object {
         Object::Workload(wire::Workload { status: Some(status), .. }) => {
@@ -96,11 +101,13 @@ fn status_texts(object: &mut Object) -> Vec<&mut String> {
         | Object::Checkpoint(wire::Checkpoint { conditions, .. }) => (conditions, Vec::new()),
         _ => return Vec::new(),
     };
-    let failures = failures.into_iter().flat_map(|failure| [&mut failure.reason, &mut failure.last_logs]);
+    let failures =
+        failures.into_iter().flat_map(|failure| [&mut failure.reason, &mut failure.last_logs]);
     conditions.iter_mut().map(|condition| &mut condition.message).chain(failures).collect()
 }
 
-/// Redacts a container's environment values, and returns its command and arguments for further redaction.
+/// Redacts a container's environment values, and returns its command and arguments for further
+/// redaction.
 fn redact_container_env(container: &mut wire::Container) -> impl Iterator<Item = &mut String> {
     // An empty value isn't secret, and is often the misconfiguration being debugged.
     for variable in container.env.iter_mut().filter(|variable| !variable.value.is_empty()) {
@@ -109,7 +116,8 @@ fn redact_container_env(container: &mut wire::Container) -> impl Iterator<Item =
     container.command.iter_mut().chain(&mut container.args)
 }
 
-/// Redacts all environment values in a spec, and returns its commands and arguments for further redaction.
+/// Redacts all environment values in a spec, and returns its commands and arguments for further
+/// redaction.
 fn redact_spec_env(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
     let template = spec.and_then(|spec| spec.template.as_mut());
     let containers = template
@@ -121,13 +129,14 @@ fn redact_spec_env(spec: Option<&mut wire::WorkloadSpec>) -> Vec<&mut String> {
 /// The values of the environment variables in an object's spec.
 fn values(object: &Object) -> impl Iterator<Item = &str> {
     let template = object.spec().and_then(|spec| spec.template.as_ref());
-    let containers =
-        template.into_iter().flat_map(|template| template.init_containers.iter().chain(&template.containers));
+    let containers = template
+        .into_iter()
+        .flat_map(|template| template.init_containers.iter().chain(&template.containers));
     containers.flat_map(|container| &container.env).map(|variable| variable.value.as_str())
 }
 
-/// Returns the forms in which an environment variable's value may appear in text such as logs: verbatim,
-/// JSON-escaped, Rust-escaped, and split into lines.
+/// Returns the forms in which an environment variable's value may appear in text such as logs:
+/// verbatim, JSON-escaped, Rust-escaped, and split into lines.
 fn forms(value: &str) -> Vec<String> {
     let unquoted = |quoted: String| quoted[1..quoted.len() - 1].to_owned();
     let mut forms = vec![
@@ -205,12 +214,17 @@ mod tests {
 
     #[test]
     fn redacts_object_messages() {
-        let secrets = Redactor::from_objects([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
+        let secrets =
+            Redactor::from_objects([workload("web", &[("TOKEN", "hunter2")], &[])].iter());
         let text = || "it said hunter2".to_owned();
         let conditions = vec![wire::Condition { message: text(), ..Default::default() }];
         let failure = Some(wire::TaskFailure { last_logs: text(), ..Default::default() });
         let revisions = vec![wire::Revision { failure, ..Default::default() }];
-        let status = wire::WorkloadStatus { conditions: conditions.clone(), revisions, ..Default::default() };
+        let status = wire::WorkloadStatus {
+            conditions: conditions.clone(),
+            revisions,
+            ..Default::default()
+        };
         let objects = [
             Object::Workload(wire::Workload { status: Some(status), ..Default::default() }),
             Object::Task(wire::Task { message: text(), conditions, ..Default::default() }),

@@ -34,7 +34,13 @@ mod tests {
 
     #[test]
     fn formats_summary() {
-        let parts = BundleSummary { objects: 12, descriptions: 1, task_logs: 3, daemon_logs: 6, missing: 0 };
+        let parts = BundleSummary {
+            objects: 12,
+            descriptions: 1,
+            task_logs: 3,
+            daemon_logs: 6,
+            missing: 0,
+        };
         assert_eq!(parts.to_string(), "12 objects, 1 description, 3 task logs, 6 daemon log(s)");
         let some = BundleSummary { missing: 2, ..BundleSummary::default() }.to_string();
         assert!(some.ends_with("0 daemon log(s); 2 missing (see errors.txt)"), "{some}");

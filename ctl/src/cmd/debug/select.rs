@@ -1,16 +1,18 @@
-//! Selects the objects to describe and the task logs to include in a support bundle, failures first. Does no
-//! I/O.
+//! Selects the objects to describe and the task logs to include in a support bundle, failures
+//! first. Does no I/O.
 
-use crate::object::{DebugPriority, Object};
 use dray_proto::v1::Task;
 
-/// Maximum number of cluster objects of each kind whose `describe` output goes into a support bundle.
+use crate::object::{DebugPriority, Object};
+
+/// Maximum number of cluster objects of each kind whose `describe` output goes into a support
+/// bundle.
 pub(super) const MAX_DESCRIBED_PER_KIND: usize = 100;
 /// Maximum number of tasks whose logs go into a support bundle.
 pub(super) const MAX_TASK_LOGS: usize = 200;
 
-/// Selects the failed or unfinished cluster objects whose `describe` output goes into a support bundle. Also
-/// returns how many were omitted because of the per-kind limit.
+/// Selects the failed or unfinished cluster objects whose `describe` output goes into a support
+/// bundle. Also returns how many were omitted because of the per-kind limit.
 pub(super) fn objects_to_describe(objects: &[Object]) -> (Vec<&Object>, usize) {
     // Among equally ranked objects, the newest come first.
     let ranked = objects.iter().rev().map(|object| (object.debug_priority(), object));
@@ -20,8 +22,8 @@ pub(super) fn objects_to_describe(objects: &[Object]) -> (Vec<&Object>, usize) {
     )
 }
 
-/// Selects the tasks whose logs go into a support bundle. Also returns how many were omitted because of
-/// `MAX_TASK_LOGS`. Unscheduled tasks have no logs.
+/// Selects the tasks whose logs go into a support bundle. Also returns how many were omitted
+/// because of `MAX_TASK_LOGS`. Unscheduled tasks have no logs.
 pub(super) fn tasks_to_log(tasks: &[Object]) -> (Vec<&Task>, usize) {
     let placed = tasks.iter().filter_map(|object| match object {
         Object::Task(task) if !task.node.is_empty() => Some((object.debug_priority(), task)),
@@ -38,9 +40,10 @@ fn take_top<T>(mut ranked: Vec<(DebugPriority, T)>, limit: usize) -> (Vec<T>, us
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_api::Object as _;
     use dray_proto::v1::{Exit, Metadata, Migration, MigrationPhase, TaskPhase};
+
+    use super::*;
 
     fn named(name: &str) -> Option<Metadata> {
         Some(Metadata { name: name.into(), ..Default::default() })
@@ -80,7 +83,11 @@ mod tests {
     #[test]
     fn describes_failed_and_active_migrations_newest_first() {
         let migration = |name: &str, phase: MigrationPhase| {
-            Object::Migration(Migration { metadata: named(name), phase: phase.into(), ..Default::default() })
+            Object::Migration(Migration {
+                metadata: named(name),
+                phase: phase.into(),
+                ..Default::default()
+            })
         };
         let all = [
             migration("m-1", MigrationPhase::Aborted),
@@ -93,6 +100,9 @@ mod tests {
             .map(|n| migration(&format!("m-{n}"), MigrationPhase::Aborted))
             .collect();
         let (chosen, left_out) = objects_to_describe(&many);
-        assert_eq!((chosen.len(), left_out, chosen[0].name().as_str()), (MAX_DESCRIBED_PER_KIND, 7, "m-106"));
+        assert_eq!(
+            (chosen.len(), left_out, chosen[0].name().as_str()),
+            (MAX_DESCRIBED_PER_KIND, 7, "m-106")
+        );
     }
 }

@@ -20,8 +20,8 @@ impl LogTail {
         LogTail { lines: VecDeque::new(), bytes: 0, max_bytes, omitted_bytes: 0 }
     }
 
-    /// Appends a line, dropping the oldest lines to stay within the limit. A line longer than the limit keeps
-    /// only its end.
+    /// Appends a line, dropping the oldest lines to stay within the limit. A line longer than the
+    /// limit keeps only its end.
     pub(super) fn push(&mut self, mut line: Vec<u8>) {
         let over = line.len().saturating_sub(self.max_bytes);
         self.omitted_bytes += over;
@@ -46,8 +46,8 @@ impl LogTail {
     }
 }
 
-/// Reads the last complete lines of a file, up to a limit in bytes, preceded by a truncation notice if
-/// needed.
+/// Reads the last complete lines of a file, up to a limit in bytes, preceded by a truncation notice
+/// if needed.
 pub(super) fn read_tail(path: &Path, max_bytes: u64) -> std::io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     let start = file.metadata()?.len().saturating_sub(max_bytes);
@@ -65,7 +65,11 @@ pub(super) fn read_tail(path: &Path, max_bytes: u64) -> std::io::Result<Vec<u8>>
 }
 
 fn truncation_notice(left_out: u64) -> Vec<u8> {
-    if left_out == 0 { Vec::new() } else { format!("[{left_out} earlier bytes omitted]\n").into_bytes() }
+    if left_out == 0 {
+        Vec::new()
+    } else {
+        format!("[{left_out} earlier bytes omitted]\n").into_bytes()
+    }
 }
 
 #[cfg(test)]
@@ -93,9 +97,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.log");
         std::fs::write(&path, "one\ntwo\nthree\n").unwrap();
-        for (most, expected) in
-            [(14, "one\ntwo\nthree\n"), (9, "[8 earlier bytes omitted]\nthree\n"), (100, "one\ntwo\nthree\n")]
-        {
+        for (most, expected) in [
+            (14, "one\ntwo\nthree\n"),
+            (9, "[8 earlier bytes omitted]\nthree\n"),
+            (100, "one\ntwo\nthree\n"),
+        ] {
             assert_eq!(String::from_utf8(read_tail(&path, most).unwrap()).unwrap(), expected);
         }
         assert!(read_tail(&dir.path().join("missing"), 9).is_err());

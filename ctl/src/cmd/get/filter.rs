@@ -1,11 +1,13 @@
 //! Client-side filters for the objects that `get` receives from a scheduler.
 
-use crate::error::{UsageError, bail_usage};
-use crate::object::{Object, ObjectKind, ObjectSelection};
+use std::time::Duration;
+
 use dray_model::ids::TaskId;
 use dray_proto::time::WireTime;
 use dray_proto::v1::Event;
-use std::time::Duration;
+
+use crate::error::{UsageError, bail_usage};
+use crate::object::{Object, ObjectKind, ObjectSelection};
 
 /// Flags that filter tasks and events.
 #[derive(Debug, Clone, Default, PartialEq, clap::Args)]
@@ -25,8 +27,9 @@ pub(super) struct ObjectFilter {
 }
 
 impl ObjectFilter {
-    /// Checks that the filter flags apply to the kind of object being listed. `get events task/web-0` is
-    /// shorthand for `get events --for task/web-0`, so such names are moved from `target` into the filter.
+    /// Checks that the filter flags apply to the kind of object being listed.
+    /// `get events task/web-0` is shorthand for `get events --for task/web-0`, so such names are
+    /// moved from `target` into the filter.
     pub(super) fn resolve_for(
         mut self,
         target: &mut ObjectSelection,
@@ -57,7 +60,8 @@ impl ObjectFilter {
                 let age = Duration::from_millis(now_ms.saturating_sub(event.at.ms()));
                 self.since.is_none_or(|since| age <= since)
                     && self.by.as_ref().is_none_or(|by| *by == event.by)
-                    && (self.objects.is_empty() || self.objects.iter().any(|object| is_about(event, object)))
+                    && (self.objects.is_empty()
+                        || self.objects.iter().any(|object| is_about(event, object)))
             }
             _ => true,
         }

@@ -2,19 +2,21 @@
 //!
 //! Intermediate archives are unlinked temporary files, so Ctrl-C leaves nothing behind.
 
-use super::inspect::ImageDetails;
-use crate::output::{Format, Printer};
-use anyhow::{Context, ensure};
-use dray_api::Object as _;
-use dray_client::{Client, Selection};
-use dray_model::image::normalized;
-use dray_proto::v1::Image;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+
+use anyhow::{Context, ensure};
+use dray_api::Object as _;
+use dray_client::{Client, Selection};
+use dray_model::image::normalized;
+use dray_proto::v1::Image;
 use tokio::process::Command;
+
+use super::inspect::ImageDetails;
+use crate::output::{Format, Printer};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -57,8 +59,8 @@ pub(super) struct Args {
 pub(crate) struct BuildOptions {
     /// The build context directory.
     pub(crate) context: PathBuf,
-    /// Path of the Dockerfile, relative to the working directory. Defaults to the Containerfile or Dockerfile
-    /// in the context.
+    /// Path of the Dockerfile, relative to the working directory. Defaults to the Containerfile or
+    /// Dockerfile in the context.
     pub(crate) dockerfile: Option<PathBuf>,
     /// Build arguments, each as `NAME=VALUE` or `NAME`.
     pub(crate) args: Vec<String>,
@@ -98,10 +100,15 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
 }
 
 /// Builds an image and imports it into the cluster. buildah's output goes to stderr.
-pub(crate) async fn build(client: &Client, build: &BuildOptions, out: &mut Printer) -> anyhow::Result<Image> {
+pub(crate) async fn build(
+    client: &Client,
+    build: &BuildOptions,
+    out: &mut Printer,
+) -> anyhow::Result<Image> {
     let dockerfile = build.find_dockerfile()?;
     let bases = export_base_images(client, &dockerfile, out).await?;
-    // Track the image by ID: its name may resolve to a different image, for example during concurrent builds.
+    // Track the image by ID: its name may resolve to a different image, for example during
+    // concurrent builds.
     let id = AnonymousFile::new()?;
     let mut buildah = Command::new("buildah");
     // The OCI format would drop HEALTHCHECK and SHELL.
@@ -110,19 +117,24 @@ pub(crate) async fn build(client: &Client, build: &BuildOptions, out: &mut Print
     buildah.args(build.args.iter().map(|arg| format!("--build-arg={arg}")));
     buildah.args(build.target.iter().map(|target| format!("--target={target}")));
     buildah.args(bases.iter().map(|BaseImage { name, archive, .. }| {
-        format!("--build-context={name}=container-image://docker-archive:{}", archive.path().display())
+        format!(
+            "--build-context={name}=container-image://docker-archive:{}",
+            archive.path().display()
+        )
     }));
-    // Disable the layer cache where it is unsafe: buildah fails if a base image has an incomplete history,
-    // and buildah 1.28 returns a stale image if a changed ARG is used only by an ENV.
+    // Disable the layer cache where it is unsafe: buildah fails if a base image has an incomplete
+    // history, and buildah 1.28 returns a stale image if a changed ARG is used only by an ENV.
     let reuses_layers = build.args.is_empty() && bases.iter().all(|base| base.has_full_history);
     buildah.arg(format!("--layers={reuses_layers}"));
     buildah.args(&build.options).arg(std::path::absolute(&build.context)?);
     let status = buildah.stdin(Stdio::null()).stdout(std::io::stderr()).status().await;
     let status = status.context(
-        "failed to run buildah, which is required to build images (on Debian: apt-get install buildah)",
+        "failed to run buildah, which is required to build images (on Debian: apt-get install \
+         buildah)",
     )?;
     ensure!(status.success(), "failed to build image {}; see the buildah output above", build.name);
-    let id = std::fs::read_to_string(id.path()).context("failed to read the ID of the built image")?;
+    let id =
+        std::fs::read_to_string(id.path()).context("failed to read the ID of the built image")?;
     let archive = save_with_buildah(id.trim().trim_start_matches("sha256:")).await?;
     send(client, &archive, &build.name, out).await
 }
@@ -146,18 +158,20 @@ pub(super) async fn send_local(
         }
     }
     anyhow::bail!(
-        "image {source} not found on this machine; to push to Docker Hub, use docker.io/USER/NAME as the target{failures}"
+        "image {source} not found on this machine; to push to Docker Hub, use docker.io/USER/NAME \
+         as the target{failures}"
     )
 }
 
-/// Exports the Dockerfile's base images from the cluster, skipping those that the cluster doesn't have.
+/// Exports the Dockerfile's base images from the cluster, skipping those that the cluster doesn't
+/// have.
 async fn export_base_images(
     client: &Client,
     dockerfile: &Path,
     out: &Printer,
 ) -> anyhow::Result<Vec<BaseImage>> {
-    let text =
-        std::fs::read(dockerfile).with_context(|| format!("failed to read {}", dockerfile.display()))?;
+    let text = std::fs::read(dockerfile)
+        .with_context(|| format!("failed to read {}", dockerfile.display()))?;
     let known = client.list::<Image>(&Selection::default()).await?;
     let mut bases = Vec::new();
     for name in base_names(&String::from_utf8_lossy(&text)) {
@@ -171,8 +185,8 @@ async fn export_base_images(
     Ok(bases)
 }
 
-/// Returns the base images named in a Dockerfile's FROM lines. Names of build stages are excluded, because
-/// passing one to buildah as `--build-context` would replace that stage.
+/// Returns the base images named in a Dockerfile's FROM lines. Names of build stages are excluded,
+/// because passing one to buildah as `--build-context` would replace that stage.
 fn base_names(dockerfile: &str) -> BTreeSet<&str> {
     let mut names = BTreeSet::new();
     let mut stages = BTreeSet::from(["scratch"]);
@@ -190,8 +204,9 @@ impl BuildOptions {
     fn find_dockerfile(&self) -> anyhow::Result<PathBuf> {
         let usual = ["Containerfile", "Dockerfile"].map(|name| self.context.join(name));
         let found = self.dockerfile.as_ref().or_else(|| usual.iter().find(|path| path.is_file()));
-        let found = found
-            .with_context(|| format!("no Containerfile or Dockerfile found in {}", self.context.display()))?;
+        let found = found.with_context(|| {
+            format!("no Containerfile or Dockerfile found in {}", self.context.display())
+        })?;
         Ok(std::path::absolute(found)?)
     }
 }
@@ -200,18 +215,35 @@ async fn save_with_buildah(image: &str) -> anyhow::Result<AnonymousFile> {
     save_with("buildah", &["push", "--quiet", image, "docker-archive:/dev/stdout"]).await
 }
 
-/// Runs a command that writes an image archive to stdout, and captures the archive in a temporary file.
+/// Runs a command that writes an image archive to stdout, and captures the archive in a temporary
+/// file.
 async fn save_with(program: &str, arguments: &[&str]) -> anyhow::Result<AnonymousFile> {
     let archive = AnonymousFile::new()?;
     let mut command = Command::new(program);
-    command.args(arguments).stdin(Stdio::null()).stdout(archive.0.try_clone()?).stderr(Stdio::piped());
-    let output =
-        command.spawn().with_context(|| format!("failed to run {program}"))?.wait_with_output().await?;
-    ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(archive.0.try_clone()?)
+        .stderr(Stdio::piped());
+    let output = command
+        .spawn()
+        .with_context(|| format!("failed to run {program}"))?
+        .wait_with_output()
+        .await?;
+    ensure!(
+        output.status.success(),
+        "{program} failed: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
     Ok(archive)
 }
 
-async fn send(client: &Client, archive: &AnonymousFile, name: &str, out: &Printer) -> anyhow::Result<Image> {
+async fn send(
+    client: &Client,
+    archive: &AnonymousFile,
+    name: &str,
+    out: &Printer,
+) -> anyhow::Result<Image> {
     let images = super::import(client, &archive.path(), name, out).await;
     images
         .with_context(|| format!("failed to upload image {name}"))?
@@ -234,7 +266,8 @@ impl AnonymousFile {
         Ok(AnonymousFile(file))
     }
 
-    /// Returns the `/proc/self/fd` path through which this process and its children can open the file.
+    /// Returns the `/proc/self/fd` path through which this process and its children can open the
+    /// file.
     fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }
@@ -244,8 +277,7 @@ impl AnonymousFile {
 mod tests {
     #[test]
     fn base_names_exclude_stages() {
-        let text =
-            "from --platform=linux/amd64 rust:1 AS app\nRUN make\nFROM app\nFROM scratch\n  FROM busybox:1\n";
+        let text = "from --platform=linux/amd64 rust:1 AS app\nRUN make\nFROM app\nFROM scratch\n  FROM busybox:1\n";
         assert_eq!(super::base_names(text), ["busybox:1", "rust:1"].into());
     }
 }

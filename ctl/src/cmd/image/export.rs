@@ -1,5 +1,14 @@
 //! `image export`: writes an image as an OCI archive.
 
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Context;
+use dray_client::Client;
+use dray_proto::v1::ExportImageRequest;
+use dray_proto::v1::image_service_client::ImageServiceClient;
+
 use crate::cmd::EXIT_INTERRUPTED;
 use crate::error::bail_usage;
 use crate::output::Printer;
@@ -8,13 +17,6 @@ use crate::output::text::bytes;
 use crate::stream::container::next;
 use crate::stream::download;
 use crate::wait::unless_interrupted;
-use anyhow::Context;
-use dray_client::Client;
-use dray_proto::v1::ExportImageRequest;
-use dray_proto::v1::image_service_client::ImageServiceClient;
-use std::io::{IsTerminal, Write};
-use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -37,12 +39,20 @@ pub(super) struct Args {
 }
 
 /// Runs `clusterctl image export`. The output file is renamed into place once it is complete.
-pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(
+    args: &Args,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<ExitCode> {
     let Some(path) = args.output.as_ref().filter(|path| *path != Path::new("-")) else {
         if std::io::stdout().is_terminal() {
-            bail_usage!("refusing to write an archive to a terminal; use -o FILE or redirect the output");
+            bail_usage!(
+                "refusing to write an archive to a terminal; use -o FILE or redirect the output"
+            );
         }
-        return write(client, &args.reference, std::io::stdout(), out).await.map(|_| ExitCode::SUCCESS);
+        return write(client, &args.reference, std::io::stdout(), out)
+            .await
+            .map(|_| ExitCode::SUCCESS);
     };
     let is_other = path.symlink_metadata().is_ok_and(|there| !there.is_file());
     anyhow::ensure!(
@@ -53,13 +63,20 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
     let saved = download::to_file(path, async |file| {
         write(client, &args.reference, file.try_clone().await?.into_std().await, out).await
     });
-    let Some(size) = unless_interrupted(saved).await? else { return Ok(ExitCode::from(EXIT_INTERRUPTED)) };
-    out.line(format_args!("image/{} exported: {}, {}", args.reference, path.display(), bytes(size)))?;
+    let Some(size) = unless_interrupted(saved).await? else {
+        return Ok(ExitCode::from(EXIT_INTERRUPTED));
+    };
+    out.line(format_args!(
+        "image/{} exported: {}, {}",
+        args.reference,
+        path.display(),
+        bytes(size)
+    ))?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Downloads a container image from the cluster and writes it to `to` as an OCI archive. Returns the
-/// archive's size in bytes.
+/// Downloads a container image from the cluster and writes it to `to` as an OCI archive. Returns
+/// the archive's size in bytes.
 pub(super) async fn write(
     client: &Client,
     reference: &str,
@@ -67,12 +84,16 @@ pub(super) async fn write(
     out: &Printer,
 ) -> anyhow::Result<u64> {
     let open = async |channel| {
-        ImageServiceClient::new(channel).export_image(ExportImageRequest { name: reference.into() }).await
+        ImageServiceClient::new(channel)
+            .export_image(ExportImageRequest { name: reference.into() })
+            .await
     };
     let mut chunks = client.call(open).await?;
     let mut progress = TransferProgress::new(out);
     while let Some(chunk) = next(&mut chunks).await? {
-        to.write_all(&chunk.data).and_then(|()| to.flush()).context("failed to write the image archive")?;
+        to.write_all(&chunk.data)
+            .and_then(|()| to.flush())
+            .context("failed to write the image archive")?;
         progress.add(&chunk.data);
     }
     Ok(progress.bytes)

@@ -1,14 +1,15 @@
 //! `image inspect` and `image history`: print an image's OCI manifest and configuration.
 
-use crate::output::describe::fields;
-use crate::output::text::bytes;
-use crate::output::{Format, Printer};
 use dray_api::Object as _;
 use dray_client::{Client, RESPONSE_BYTES_MAX};
 use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::{Image, InspectImageRequest};
 use serde::Serialize;
 use serde_json::{Value, json};
+
+use crate::output::describe::fields;
+use crate::output::text::bytes;
+use crate::output::{Format, Printer};
 
 /// Number of characters of a build command that `image history` shows without `-o wide`.
 const COMMAND_WIDTH: usize = 70;
@@ -64,8 +65,9 @@ pub(super) async fn inspect(args: &Args, client: &Client, out: &mut Printer) -> 
 pub(super) async fn history(args: &Args, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
     let steps = ImageDetails::get(client, &args.reference).await?.history();
     let width = if args.output == Format::Wide { usize::MAX } else { COMMAND_WIDTH };
-    let cut =
-        |text: &str, width| if text.is_empty() { "-".into() } else { text.chars().take(width).collect() };
+    let cut = |text: &str, width| {
+        if text.is_empty() { "-".into() } else { text.chars().take(width).collect() }
+    };
     let row = |step: &HistoryEntry| {
         let layer = cut(step.layer.trim_start_matches("sha256:"), 12);
         vec![
@@ -91,7 +93,8 @@ impl ImageDetails {
     /// Fetches a container image's OCI manifest and configuration from a node that has the image.
     pub(super) async fn get(client: &Client, reference: &str) -> anyhow::Result<ImageDetails> {
         let ask = async |channel| {
-            let mut images = ImageServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let mut images =
+                ImageServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
             images.inspect_image(InspectImageRequest { name: reference.into() }).await
         };
         let response = client.call(ask).await?;
@@ -108,8 +111,8 @@ impl ImageDetails {
             == items(&self.manifest["layers"]).len()
     }
 
-    /// Returns the container image's build history, newest first. Layers without a history entry are assumed
-    /// to be the bottom (oldest) ones.
+    /// Returns the container image's build history, newest first. Layers without a history entry
+    /// are assumed to be the bottom (oldest) ones.
     fn history(&self) -> Vec<HistoryEntry> {
         let step = |entry: &Value, layer: &Value| HistoryEntry {
             layer: text(&layer["digest"]),
@@ -132,7 +135,12 @@ impl ImageDetails {
         let all = &self.configuration;
         let config = &self.configuration["config"];
         let keys = |map: &Value| {
-            map.as_object().into_iter().flatten().map(|(key, _)| key.as_str()).collect::<Vec<_>>().join(", ")
+            map.as_object()
+                .into_iter()
+                .flatten()
+                .map(|(key, _)| key.as_str())
+                .collect::<Vec<_>>()
+                .join(", ")
         };
         fields(&[
             ("Reference", image.name().into()),
@@ -182,8 +190,11 @@ mod tests {
             manifest: json!({ "layers": [{ "digest": "base" }, { "digest": "top" }] }),
             configuration: json!({ "history": [{ "created_by": "RUN" }, { "created_by": "CMD", "empty_layer": true }] }),
         };
-        let steps: Vec<_> =
-            documents.history().iter().map(|step| format!("{}:{}", step.created_by, step.layer)).collect();
+        let steps: Vec<_> = documents
+            .history()
+            .iter()
+            .map(|step| format!("{}:{}", step.created_by, step.layer))
+            .collect();
         assert_eq!(steps, ["CMD:", "RUN:top", ":base"]);
         assert!(!documents.has_full_history());
     }

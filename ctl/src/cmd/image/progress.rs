@@ -1,11 +1,13 @@
 //! Shows the progress of image pulls and pushes.
 
+use std::time::{Duration, Instant};
+
+use dray_proto::v1::ImageProgress;
+
 use crate::output::Printer;
 use crate::output::escape::printable;
 use crate::output::progress::Spinner;
 use crate::output::text::bytes;
-use dray_proto::v1::ImageProgress;
-use std::time::{Duration, Instant};
 
 /// Minimum time between two progress lines if stderr isn't a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,7 +32,10 @@ impl ProgressLine {
         if total_bytes == 0 {
             self.spinner.set_message(out, format!("{what}: contacting the registry"));
         } else if out.is_live() || done_bytes == total_bytes || Instant::now() >= self.next_line {
-            self.spinner.set_message(out, format!("{what}: {} of {}", bytes(done_bytes), bytes(total_bytes)));
+            self.spinner.set_message(
+                out,
+                format!("{what}: {} of {}", bytes(done_bytes), bytes(total_bytes)),
+            );
             self.next_line = Instant::now() + PROGRESS_LINE_INTERVAL;
         }
     }

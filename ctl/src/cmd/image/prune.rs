@@ -1,13 +1,14 @@
 //! `image prune`: deletes unused images.
 
-use crate::error::bail_usage;
-use crate::output::Printer;
-use crate::output::text::dry_suffix;
 use dray_api::Object as _;
 use dray_client::{Client, Selection, request_id};
 use dray_proto::status::Reason;
 use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::{DeleteImageRequest, Image};
+
+use crate::error::bail_usage;
+use crate::output::Printer;
+use crate::output::text::dry_suffix;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -45,12 +46,18 @@ pub(super) async fn run(args: &Args, client: &Client, out: &mut Printer) -> anyh
             ..Default::default()
         };
         match client
-            .call(async |channel| ImageServiceClient::new(channel).delete_image(request.clone()).await)
+            .call(async |channel| {
+                ImageServiceClient::new(channel).delete_image(request.clone()).await
+            })
             .await
         {
             Err(error) if error.has_reason(Reason::InUse) => {}
             deleted => {
-                out.line(format_args!("image/{} deleted{}", deleted?.name(), dry_suffix(validate_only)))?;
+                out.line(format_args!(
+                    "image/{} deleted{}",
+                    deleted?.name(),
+                    dry_suffix(validate_only)
+                ))?;
                 found = true;
             }
         }

@@ -1,9 +1,6 @@
-//! `image pull`, `push` and `search`, and the implicit pulls of `apply`, `run` and `restart`. The registry is
-//! contacted by a node, not by the client.
+//! `image pull`, `push` and `search`, and the implicit pulls of `apply`, `run` and `restart`. The
+//! registry is contacted by a node, not by the client.
 
-use super::progress::ProgressLine;
-use super::{build, report};
-use crate::output::{Format, Printer};
 use anyhow::Context;
 use dray_api::json::Json;
 use dray_client::{CallError, Client, RetryPolicy};
@@ -12,6 +9,10 @@ use dray_proto::v1::image_event::Event;
 use dray_proto::v1::image_service_client::ImageServiceClient;
 use dray_proto::v1::{Image, ImageEvent, PullImageRequest, PushImageRequest, SearchImagesRequest};
 use tonic::Streaming;
+
+use super::progress::ProgressLine;
+use super::{build, report};
+use crate::output::{Format, Printer};
 
 const PULL_EXAMPLES: &str = "\
 Examples:
@@ -93,21 +94,31 @@ pub(super) struct SearchArgs {
 }
 
 /// Runs `clusterctl image pull`.
-pub(super) async fn pull(args: &PullArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+pub(super) async fn pull(
+    args: &PullArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let mut images = Vec::new();
     for reference in &args.references {
         let platform = args.platform.clone().unwrap_or_default();
         let node = args.node.clone().unwrap_or_default();
-        let request = PullImageRequest { name: reference.clone(), if_missing: false, platform, node };
+        let request =
+            PullImageRequest { name: reference.clone(), if_missing: false, platform, node };
         images.push(pull_one(client, &request, out).await?);
     }
     report(out, images, "pulled", args.output)
 }
 
 /// Runs `clusterctl image push`.
-pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+pub(super) async fn push(
+    args: &PushArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let target = args.target.as_ref().unwrap_or(&args.source);
-    // podman names locally built images `localhost/NAME`, so `localhost` isn't treated as a registry.
+    // podman names locally built images `localhost/NAME`, so `localhost` isn't treated as a
+    // registry.
     if !target.split_once('/').is_some_and(|(host, _)| is_host(host) && host != "localhost") {
         let image = build::send_local(client, &args.source, target, out).await?;
         return report(out, vec![image], "pushed to the cluster", args.output);
@@ -116,17 +127,24 @@ pub(super) async fn push(args: &PushArgs, client: &Client, out: &mut Printer) ->
     let what = format!("pushing {} from the cluster to {target}", args.source);
     let pushing = async |out: &mut Printer| {
         let events = client
-            .call(async |channel| ImageServiceClient::new(channel).push_image(request.clone()).await)
+            .call(async |channel| {
+                ImageServiceClient::new(channel).push_image(request.clone()).await
+            })
             .await?;
         follow(events, &what, out).await
     };
-    let image =
-        crate::wait::with_timeout(client, "waiting for the push", out, pushing).await.context(what)?;
+    let image = crate::wait::with_timeout(client, "waiting for the push", out, pushing)
+        .await
+        .context(what)?;
     report(out, vec![image], "pushed from the cluster", args.output)
 }
 
 /// Runs `clusterctl image search`.
-pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Printer) -> anyhow::Result<()> {
+pub(super) async fn search(
+    args: &SearchArgs,
+    client: &Client,
+    out: &mut Printer,
+) -> anyhow::Result<()> {
     let request = SearchImagesRequest { term: args.term.clone(), tags: args.tags };
     let ask = async |channel| ImageServiceClient::new(channel).search_images(request.clone()).await;
     let response = client.call_with(RetryPolicy::FailFast, None, ask).await?;
@@ -143,16 +161,25 @@ pub(super) async fn search(args: &SearchArgs, client: &Client, out: &mut Printer
     Ok(())
 }
 
-async fn pull_one(client: &Client, request: &PullImageRequest, out: &mut Printer) -> anyhow::Result<Image> {
+async fn pull_one(
+    client: &Client,
+    request: &PullImageRequest,
+    out: &mut Printer,
+) -> anyhow::Result<Image> {
     let what = format!("pulling {}", request.name);
-    let events =
-        client.call(async |channel| ImageServiceClient::new(channel).pull_image(request.clone()).await).await;
+    let events = client
+        .call(async |channel| ImageServiceClient::new(channel).pull_image(request.clone()).await)
+        .await;
     let pulling = async |out: &mut Printer| follow(events?, &what, out).await;
     crate::wait::with_timeout(client, "waiting for the pull", out, pulling).await.context(what)
 }
 
 /// Shows the progress of a pull or push until it completes. `what` prefixes each progress line.
-async fn follow(mut events: Streaming<ImageEvent>, what: &str, out: &mut Printer) -> anyhow::Result<Image> {
+async fn follow(
+    mut events: Streaming<ImageEvent>,
+    what: &str,
+    out: &mut Printer,
+) -> anyhow::Result<Image> {
     let mut line = ProgressLine::new(out);
     loop {
         let next = events.message().await.map_err(CallError::from)?;

@@ -1,4 +1,12 @@
-//! `local ports`: forwards the published ports and the ingress of a local cluster to the host's `localhost`.
+//! `local ports`: forwards the published ports and the ingress of a local cluster to the host's
+//! `localhost`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 use dray_api::Object as _;
@@ -6,20 +14,14 @@ use dray_client::{Client, Selection, WatchEvent};
 use dray_local::{Cluster, Member, sockets};
 use dray_network::NetNs;
 use dray_proto::v1::{Protocol, Task, Workload};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 /// Timeout for one connection attempt to a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the port forwarder keeps retrying if no node accepts a connection to a published port. The port
-/// may have just been published, or its task just replaced.
+/// How long the port forwarder keeps retrying if no node accepts a connection to a published port.
+/// The port may have just been published, or its task just replaced.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before trying all nodes again after none accepted a connection to a published port.
 const DIAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,8 +34,8 @@ const INGRESS_PORTS: [u16; 2] = [80, 443];
 
 /// Opens connections to the published ports of a local cluster's nodes.
 struct NodeDialer {
-    /// Path of the network namespace from which connections to the nodes are opened: that of the local
-    /// cluster's simulated client machine.
+    /// Path of the network namespace from which connections to the nodes are opened: that of the
+    /// local cluster's simulated client machine.
     client_netns: PathBuf,
     nodes: Vec<Member>,
     /// Index in `nodes` of the node that last accepted a connection.
@@ -42,7 +44,8 @@ struct NodeDialer {
     ingress: Mutex<Option<Ipv4Addr>>,
 }
 
-/// Forwards the local cluster's published ports to the host's `localhost` until the process is killed.
+/// Forwards the local cluster's published ports to the host's `localhost` until the process is
+/// killed.
 pub(super) async fn run(cluster: &Cluster) -> Result<()> {
     let layout = cluster.layout();
     let client = Member::parse("client").context("local cluster has no client member")?;
@@ -108,10 +111,15 @@ async fn follow(
 /// The TCP ports that a workload publishes.
 fn ports(workload: &Workload) -> BTreeSet<u16> {
     let template = workload.spec.as_ref().and_then(|spec| spec.template.as_ref());
-    let ports =
-        template.iter().flat_map(|template| &template.containers).flat_map(|container| &container.ports);
+    let ports = template
+        .iter()
+        .flat_map(|template| &template.containers)
+        .flat_map(|container| &container.ports);
     let published = ports.filter(|port| port.protocol() != Protocol::Udp);
-    published.filter_map(|port| u16::try_from(port.publish?).ok()).filter(|port| *port > 0).collect()
+    published
+        .filter_map(|port| u16::try_from(port.publish?).ok())
+        .filter(|port| *port > 0)
+        .collect()
 }
 
 async fn serve(port: u16, dialer: Arc<NodeDialer>) {
@@ -156,12 +164,13 @@ impl NodeDialer {
         Ok(TcpStream::from_std(stream)?)
     }
 
-    /// Tries once to connect to a published port on each node, starting with the node that last accepted a
-    /// connection.
+    /// Tries once to connect to a published port on each node, starting with the node that last
+    /// accepted a connection.
     fn try_all(&self, port: u16) -> Option<std::net::TcpStream> {
         let ingress = self.ingress().filter(|_| INGRESS_PORTS.contains(&port));
         if let Some(address) = ingress {
-            return std::net::TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT).ok();
+            return std::net::TcpStream::connect_timeout(&(address, port).into(), CONNECT_TIMEOUT)
+                .ok();
         }
         let count = self.nodes.len();
         let mut order = (0..count).map(|node| (self.last.load(Ordering::Relaxed) + node) % count);

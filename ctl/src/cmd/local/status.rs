@@ -1,12 +1,15 @@
 //! `local status`: prints one row for each scheduler and node of a local cluster.
 
-use crate::output::{Format, Printer};
+use std::process::ExitCode;
+
 use anyhow::Result;
 use dray_local::{Cluster, Layout, Member, MemberState};
 use serde::Serialize;
-use std::process::ExitCode;
 
-/// The status of one member (simulated machine) of a local cluster, as printed by `clusterctl local status`.
+use crate::output::{Format, Printer};
+
+/// The status of one member (simulated machine) of a local cluster, as printed by
+/// `clusterctl local status`.
 #[derive(Debug, Serialize)]
 struct MemberStatus {
     name: String,
@@ -14,19 +17,22 @@ struct MemberStatus {
     /// PID of the scheduler or node agent, if it is running.
     pid: Option<i32>,
     address: String,
-    /// Whether the simulated machine is connected to the local cluster's network, i.e. not partitioned.
+    /// Whether the simulated machine is connected to the local cluster's network, i.e. not
+    /// partitioned.
     connected: bool,
     /// The name of the simulated machine's network namespace, for `ip netns exec`.
     netns: String,
     log: String,
 }
 
-/// Prints the status of every simulated machine of a local cluster. The exit code is 1 if any is unhealthy or
-/// disconnected.
+/// Prints the status of every simulated machine of a local cluster. The exit code is 1 if any is
+/// unhealthy or disconnected.
 pub(super) async fn run(cluster: &Cluster, format: Format, out: &mut Printer) -> Result<ExitCode> {
     let states = cluster.status().await?;
-    let lines: Vec<MemberStatus> =
-        states.iter().map(|(&member, state)| member_status(cluster.layout(), member, state)).collect();
+    let lines: Vec<MemberStatus> = states
+        .iter()
+        .map(|(&member, state)| member_status(cluster.layout(), member, state))
+        .collect();
     match format {
         Format::Data(encoding) => out.data(encoding, &lines)?,
         Format::Name => lines.iter().try_for_each(|line| out.line(&line.name))?,
@@ -64,7 +70,9 @@ fn table(lines: &[MemberStatus], out: &mut Printer) -> Result<()> {
         let health = if cut_off { "cut off" } else { line.health };
         let pid = line.pid.map_or("-".to_owned(), |pid| pid.to_string());
         let MemberStatus { name, address, netns, log, .. } = line;
-        out.line(format_args!("{name:<13} {health:<10} {pid:>8}  {address:<18} {netns:<widest$}  {log}"))?;
+        out.line(format_args!(
+            "{name:<13} {health:<10} {pid:>8}  {address:<18} {netns:<widest$}  {log}"
+        ))?;
     }
     Ok(())
 }

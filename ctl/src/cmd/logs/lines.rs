@@ -1,13 +1,15 @@
-//! Reassembles long log lines. A node sends them in fragments, the last of which ends with a newline.
+//! Reassembles long log lines. A node sends them in fragments, the last of which ends with a
+//! newline.
 
 use dray_proto::time::{WireTime, from_ms};
 use dray_proto::v1::{LogLine, Stream};
 
-/// Length at which a log line is emitted even though its newline hasn't arrived, to bound memory use.
+/// Length at which a log line is emitted even though its newline hasn't arrived, to bound memory
+/// use.
 const MAX_LINE_BYTES: usize = 64 << 20;
 
-/// Reassembles log lines from fragments. Buffers the incomplete line of stdout and of stderr, each with its
-/// timestamp.
+/// Reassembles log lines from fragments. Buffers the incomplete line of stdout and of stderr, each
+/// with its timestamp.
 #[derive(Default)]
 pub(super) struct LineAssembler(std::collections::BTreeMap<Stream, (u64, Vec<u8>)>);
 

@@ -1,18 +1,20 @@
-//! Reports the state of a task after an aborted migration. The Raft log records the abort immediately, but
-//! only the source node can thaw the task, which may take minutes.
+//! Reports the state of a task after an aborted migration. The Raft log records the abort
+//! immediately, but only the source node can thaw the task, which may take minutes.
+
+use std::time::Duration;
+
+use dray_client::Client;
+use dray_proto::time::WireTime;
+use dray_proto::v1::{Migration, Task, TransferPhase};
 
 use crate::object::{is_running, task_status};
 use crate::output::Printer;
 use crate::output::progress::Spinner;
-use dray_client::Client;
-use dray_proto::time::WireTime;
-use dray_proto::v1::{Migration, Task, TransferPhase};
-use std::time::Duration;
 
 const THAW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// After an aborted migration, waits until the source node has resumed the task, or has stopped sending
-/// heartbeats.
+/// After an aborted migration, waits until the source node has resumed the task, or has stopped
+/// sending heartbeats.
 pub(super) async fn wait_until_released(
     client: &Client,
     migration: &Migration,
@@ -36,7 +38,10 @@ pub(super) async fn wait_until_released(
 }
 
 /// Describes a task's state after its migration was aborted, such as `is still running on node-1`.
-pub(super) async fn describe_task_state(client: &Client, migration: &Migration) -> anyhow::Result<String> {
+pub(super) async fn describe_task_state(
+    client: &Client,
+    migration: &Migration,
+) -> anyhow::Result<String> {
     let Some(task) = client.find::<Task>(&migration.task).await? else {
         return Ok("was deleted".into());
     };
@@ -45,7 +50,9 @@ pub(super) async fn describe_task_state(client: &Client, migration: &Migration) 
         task.epoch == migration.epoch && task.last_exit.is_none_or(|exit| exit.at.ms() < began_ms);
     Ok(match (is_running(&task), is_same_run) {
         (true, true) => format!("is still running on {}", task.node),
-        (true, false) => format!("is running on {}, but has since been restarted or migrated", task.node),
+        (true, false) => {
+            format!("is running on {}, but has since been restarted or migrated", task.node)
+        }
         (false, _) => format!("is {} on {}", task_status(&task), task.node),
     })
 }

@@ -1,26 +1,28 @@
 //! `migrate --dry-run`: reports migration blockers and the estimated cost of a migration.
 
-use super::start::create_group;
-use super::{Args, with_flag_names};
-use crate::output::migration::{format_engine, format_params};
-use crate::output::text::{bytes, count, manifest_duration, micros};
-use crate::output::{Format, Printer, enum_name};
+use std::process::ExitCode;
+use std::time::Duration;
+
 use dray_api::json::Json;
 use dray_client::{Client, RetryPolicy};
 use dray_proto::time::WireTime;
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{
-    DirtyTracking, MigrationEstimate, MigrationParams, PreflightMigrationRequest, PreflightMigrationResponse,
-    Severity, Verification,
+    DirtyTracking, MigrationEstimate, MigrationParams, PreflightMigrationRequest,
+    PreflightMigrationResponse, Severity, Verification,
 };
-use std::process::ExitCode;
-use std::time::Duration;
+
+use super::start::create_group;
+use super::{Args, with_flag_names};
+use crate::output::migration::{format_engine, format_params};
+use crate::output::text::{bytes, count, manifest_duration, micros};
+use crate::output::{Format, Printer, enum_name};
 
 /// Slightly longer than a scheduler waits for the source node.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(27);
 
-/// Checks whether each task can be migrated and, with `--group`, whether they can be migrated together.
-/// Prints the results without migrating anything.
+/// Checks whether each task can be migrated and, with `--group`, whether they can be migrated
+/// together. Prints the results without migrating anything.
 pub(super) async fn run(
     args: &Args,
     tasks: &[String],
@@ -35,19 +37,22 @@ pub(super) async fn run(
             target: target.into(),
             policy: Some(args.params.policy()),
         };
-        let ask =
-            async |channel| MigrationServiceClient::new(channel).preflight_migration(request.clone()).await;
+        let ask = async |channel| {
+            MigrationServiceClient::new(channel).preflight_migration(request.clone()).await
+        };
         let response = client.call_with(RetryPolicy::FailFast, Some(INSPECTION_TIMEOUT), ask).await;
         responses.push(response.map_err(with_flag_names)?);
     }
     let blocked = responses.iter().any(is_blocked);
     if args.group && !blocked {
-        // Each task can migrate individually, but only the scheduler knows whether they can as a group.
+        // Each task can migrate individually, but only the scheduler knows whether they can as a
+        // group.
         create_group(args, tasks, target, client).await?;
     }
     match args.output {
         Format::Data(encoding) => {
-            let views: Vec<_> = responses.iter().map(|response| encoding.adapt(Json::of(response))).collect();
+            let views: Vec<_> =
+                responses.iter().map(|response| encoding.adapt(Json::of(response))).collect();
             match &views[..] {
                 [view] => out.data(encoding, view)?,
                 views => out.data(encoding, &views)?,
@@ -65,7 +70,8 @@ fn is_blocked(response: &PreflightMigrationResponse) -> bool {
 }
 
 fn show(out: &mut Printer, response: &PreflightMigrationResponse) -> anyhow::Result<()> {
-    let to = if response.target.is_empty() { String::new() } else { format!(" to {}", response.target) };
+    let to =
+        if response.target.is_empty() { String::new() } else { format!(" to {}", response.target) };
     let could = if is_blocked(response) { "cannot be migrated" } else { "can be migrated" };
     out.line(format_args!("{} {could} from {}{to} (dry run)", response.task, response.source))?;
     if let Some(agreed) = &response.params {
@@ -99,7 +105,10 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
             0 => String::new(),
             rate => format!("; dirty rate {}/s", bytes(rate)),
         };
-        lines.push(format!("bandwidth: about {}/s{dirty}", bytes(estimate.bandwidth_bytes_per_second)));
+        lines.push(format!(
+            "bandwidth: about {}/s{dirty}",
+            bytes(estimate.bandwidth_bytes_per_second)
+        ));
     }
     if estimate.precopy.us() > 0 {
         lines.push(format!("pre-copy: about {}", micros(estimate.precopy.us())));
@@ -110,8 +119,8 @@ fn costs(estimate: &MigrationEstimate, params: &MigrationParams) -> Vec<String> 
     lines
 }
 
-/// Formats the estimate of how long a migration will freeze the task, and what follows if that is too long. With pre-copy,
-/// the estimate leaves out the memory that the task dirties meanwhile.
+/// Formats the estimate of how long a migration will freeze the task, and what follows if that is
+/// too long. With pre-copy, the estimate leaves out the memory that the task dirties meanwhile.
 fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams) -> String {
     let freeze_us = estimate.freeze.us();
     let budget = manifest_duration(params.downtime_budget.ms());
@@ -119,7 +128,8 @@ fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams
         let limit = manifest_duration(params.max_downtime.ms());
         format!("over the maxDowntime of {limit}, so the migration would probably be aborted")
     } else if params.verify() == Verification::Contents {
-        "plus the time to read all memory and files on both nodes, for `verify: contents`".to_owned()
+        "plus the time to read all memory and files on both nodes, for `verify: contents`"
+            .to_owned()
     } else if freeze_us > params.downtime_budget.us() {
         format!("over the {budget} budget, which doesn't stop the migration (see --max-downtime)")
     } else if params.dirty_tracking() == DirtyTracking::None {
@@ -132,8 +142,9 @@ fn format_freeze_estimate(estimate: &MigrationEstimate, params: &MigrationParams
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::time::{from_ms, from_us};
+
+    use super::*;
 
     #[track_caller]
     fn check(dirty_tracking: DirtyTracking, freeze_us: u64, expected: &str) {
@@ -154,7 +165,8 @@ mod tests {
 
     #[test]
     fn verified_freeze_is_not_promised_to_be_within_its_budget() {
-        let params = MigrationParams { verify: Verification::Contents.into(), ..MigrationParams::default() };
+        let params =
+            MigrationParams { verify: Verification::Contents.into(), ..MigrationParams::default() };
         let text = format_freeze_estimate(&MigrationEstimate::default(), &params);
 
         assert!(text.ends_with("for `verify: contents`"), "{text}");
@@ -163,18 +175,21 @@ mod tests {
     #[test]
     fn freeze_estimate_says_what_follows() {
         check(DirtyTracking::None, 60_000, "freeze time: about 60.0 ms, within the 100ms budget");
-        let with_precopy = |freeze_us, expected| check(DirtyTracking::WriteProtect, freeze_us, expected);
+        let with_precopy =
+            |freeze_us, expected| check(DirtyTracking::WriteProtect, freeze_us, expected);
         with_precopy(
             60_000,
             "freeze time: about 60.0 ms, plus the last dirty pages, within the 100ms budget",
         );
         with_precopy(
             400_000,
-            "freeze time: about 400 ms, over the 100ms budget, which doesn't stop the migration (see --max-downtime)",
+            "freeze time: about 400 ms, over the 100ms budget, which doesn't stop the migration \
+             (see --max-downtime)",
         );
         with_precopy(
             900_000,
-            "freeze time: about 900 ms, over the maxDowntime of 500ms, so the migration would probably be aborted",
+            "freeze time: about 900 ms, over the maxDowntime of 500ms, so the migration would \
+             probably be aborted",
         );
     }
 }

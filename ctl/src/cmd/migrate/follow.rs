@@ -1,20 +1,22 @@
 //! Shows the progress of migrations until they finish.
 
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::Context;
+use dray_api::Object as _;
+use dray_client::{CallError, Client, Selection, WatchEvent};
+use dray_proto::time::WireTime;
+use dray_proto::v1::{Migration, MigrationPhase};
+use tonic::Status;
+
 use super::{aborted, format_route};
 use crate::output::migration::{is_finished, migration_stats, phases, reason, rounds, steps};
 use crate::output::progress::MigrationDisplay;
 use crate::output::text::micros;
 use crate::output::{Format, Printer};
 use crate::wait::{unless_interrupted, with_timeout};
-use anyhow::Context;
-use dray_api::Object as _;
-use dray_client::{CallError, Client, Selection, WatchEvent};
-use dray_proto::time::WireTime;
-use dray_proto::v1::{Migration, MigrationPhase};
-use std::collections::BTreeMap;
-use std::process::ExitCode;
-use std::time::Duration;
-use tonic::Status;
 
 /// How long to wait for the source nodes to clean up after the tasks have migrated.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,7 +31,9 @@ pub(in crate::cmd) async fn wait_until_finished(
     let what = format!("waiting for migration/{} (still in progress)", names.join(", "));
     let over = with_timeout(client, &what, out, async |out| {
         let ended = watch_progress(client, &names, out).await?;
-        for migration in ended.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted) {
+        for migration in
+            ended.iter().filter(|migration| migration.phase() == MigrationPhase::Aborted)
+        {
             aborted::wait_until_released(client, migration, out).await?;
         }
         Ok(ended)
@@ -39,8 +43,8 @@ pub(in crate::cmd) async fn wait_until_finished(
         for migration in started {
             let name = migration.name();
             out.note(format_args!(
-                "migration/{name} is still in progress: {}; run `clusterctl cancel {name}` to cancel it, \
-                 or `clusterctl describe migration {name}` to see its progress",
+                "migration/{name} is still in progress: {}; run `clusterctl cancel {name}` to \
+                 cancel it, or `clusterctl describe migration {name}` to see its progress",
                 format_route(migration)
             ));
         }
@@ -101,7 +105,11 @@ async fn watch_progress(
     Ok(found.collect::<Result<_, _>>()?)
 }
 
-fn all(names: &[&str], last: &BTreeMap<String, Migration>, condition: fn(&Migration) -> bool) -> bool {
+fn all(
+    names: &[&str],
+    last: &BTreeMap<String, Migration>,
+    condition: fn(&Migration) -> bool,
+) -> bool {
     names.iter().all(|name| last.get(*name).is_some_and(condition))
 }
 
@@ -109,8 +117,8 @@ fn is_cleaned_or_aborted(migration: &Migration) -> bool {
     matches!(migration.phase(), MigrationPhase::Cleaned | MigrationPhase::Aborted)
 }
 
-/// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases, pre-copy rounds,
-/// steps and statistics.
+/// Prints a one-line outcome of a migration. With `wide`, first prints tables of its phases,
+/// pre-copy rounds, steps and statistics.
 async fn summary(
     client: &Client,
     migration: &Migration,
@@ -118,7 +126,9 @@ async fn summary(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     if wide {
-        for table in [phases(migration), rounds(migration), steps(migration), migration_stats(migration)] {
+        for table in
+            [phases(migration), rounds(migration), steps(migration), migration_stats(migration)]
+        {
             if !table.is_empty() {
                 out.line(format_args!("{}\n", table.trim_end()))?;
             }

@@ -1,11 +1,13 @@
-//! Starts live migrations, either individually or as a group in which all tasks migrate or none does.
+//! Starts live migrations, either individually or as a group in which all tasks migrate or none
+//! does.
 
-use super::{Args, with_flag_names};
-use crate::output::Printer;
 use dray_api::Object as _;
 use dray_client::{CallError, Client, request_id};
 use dray_proto::v1::migration_service_client::MigrationServiceClient;
 use dray_proto::v1::{CreateMigrationGroupRequest, CreateMigrationRequest, Migration};
+
+use super::{Args, with_flag_names};
+use crate::output::Printer;
 
 /// The migrations that were started, and the tasks whose migration request was rejected.
 #[derive(Default)]
@@ -16,9 +18,9 @@ pub(super) struct StartedMigrations {
     pub(super) refused: Vec<(String, String)>,
 }
 
-/// Starts a migration for each task. With several independent tasks, a rejected request is recorded in the
-/// result and the others still start; for a single task or a group, it is an error. Any other failure is an
-/// error only if no migration has started yet.
+/// Starts a migration for each task. With several independent tasks, a rejected request is recorded
+/// in the result and the others still start; for a single task or a group, it is an error. Any
+/// other failure is an error only if no migration has started yet.
 pub(super) async fn start_migrations(
     args: &Args,
     tasks: &[String],
@@ -52,27 +54,37 @@ impl StartedMigrations {
         self.refused.push((task.to_owned(), why.to_string()));
     }
 
-    /// Warns about the tasks whose migration was rejected, and lists the migrations that started regardless.
+    /// Warns about the tasks whose migration was rejected, and lists the migrations that started
+    /// regardless.
     pub(super) fn warn(&self, out: &mut Printer) {
         for (task, why) in &self.refused {
             out.warning(format_args!("cannot migrate {task}: {why}"));
         }
-        let names: Vec<String> =
-            self.migrations.iter().map(|migration| format!("migration/{}", migration.name())).collect();
+        let names: Vec<String> = self
+            .migrations
+            .iter()
+            .map(|migration| format!("migration/{}", migration.name()))
+            .collect();
         match (self.refused.is_empty(), names.is_empty()) {
             (true, _) => {}
             (false, true) => out.note("no migrations were started"),
             (false, false) => {
                 let names = names.join(", ");
                 out.note(format_args!(
-                    "these migrations were still started: {names}; use `clusterctl cancel` to cancel them"
+                    "these migrations were still started: {names}; use `clusterctl cancel` to \
+                     cancel them"
                 ));
             }
         }
     }
 }
 
-async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Result<Migration, CallError> {
+async fn create(
+    args: &Args,
+    task: &str,
+    target: &str,
+    client: &Client,
+) -> Result<Migration, CallError> {
     let request = CreateMigrationRequest {
         task: task.to_owned(),
         target: target.to_owned(),
@@ -80,7 +92,9 @@ async fn create(args: &Args, task: &str, target: &str, client: &Client) -> Resul
         validate_only: args.dry_run,
         policy: Some(args.params.policy()),
     };
-    let create = async |channel| MigrationServiceClient::new(channel).create_migration(request.clone()).await;
+    let create = async |channel| {
+        MigrationServiceClient::new(channel).create_migration(request.clone()).await
+    };
     client.call(create).await.map_err(with_flag_names)
 }
 
@@ -98,7 +112,8 @@ pub(super) async fn create_group(
         validate_only: args.dry_run,
         policy: Some(args.params.policy()),
     };
-    let create =
-        async |channel| MigrationServiceClient::new(channel).create_migration_group(request.clone()).await;
+    let create = async |channel| {
+        MigrationServiceClient::new(channel).create_migration_group(request.clone()).await
+    };
     Ok(client.call(create).await.map_err(with_flag_names)?.items)
 }

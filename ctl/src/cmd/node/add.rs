@@ -1,6 +1,23 @@
-//! `node add`: runs `clusterctl join` on a machine over ssh, first as a node and then as a scheduler.
+//! `node add`: runs `clusterctl join` on a machine over ssh, first as a node and then as a
+//! scheduler.
 //!
-//! The machine may be compromised, so which node and scheduler it is comes from the cluster and the flags, never from it.
+//! The machine may be compromised, so which node and scheduler it is comes from the cluster and the
+//! flags, never from it.
+
+use std::net::Ipv4Addr;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dray_api::Object as _;
+use dray_client::{Client, Selection};
+use dray_linux::clock::unix_ms;
+use dray_model::NodeName;
+use dray_model::installed::AGENT_PORT;
+use dray_proto::time::WireTime as _;
+use dray_proto::v1::{
+    ApproveNodeRequest, Cluster, CreateJoinTokenRequest, JoinTokenKind, Node, SchedulerStatus,
+    Volume,
+};
 
 use crate::cluster_status;
 use crate::cmd::join_token::{LabelFlags, with_token};
@@ -12,22 +29,11 @@ use crate::machine::{InstallFlags, Machine, SshFlags};
 use crate::output::Printer;
 use crate::output::progress::step;
 use crate::render::status::is_ready;
-use anyhow::{Context as _, Result, bail, ensure};
-use dray_api::Object as _;
-use dray_client::{Client, Selection};
-use dray_linux::clock::unix_ms;
-use dray_model::NodeName;
-use dray_model::installed::AGENT_PORT;
-use dray_proto::time::WireTime as _;
-use dray_proto::v1::{
-    ApproveNodeRequest, Cluster, CreateJoinTokenRequest, JoinTokenKind, Node, SchedulerStatus, Volume,
-};
-use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
 
 /// Number of machines that become schedulers by default.
 const SCHEDULERS: usize = 3;
-/// How long after its first registration a node counts as being added, and so may become a scheduler by default.
+/// How long after its first registration a node counts as being added, and so may become a
+/// scheduler by default.
 const NEW_NODE_MS: u64 = 15 * 60_000;
 /// Time within which the leader misses the heartbeats of a node that has changed its address.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,37 +85,47 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
     machine.prepare(&args.install, out).await?;
     let before = client.list::<Node>(&Selection::default()).await?;
-    let token = args.labels.request(JoinTokenKind::Node, args.settings.name.as_ref().map(NodeName::as_str));
-    let name = step(out, format!("joining {machine}"), join(&args.settings, &machine, token, client)).await?;
-    let node = step(out, format!("waiting for node/{name}"), wait_until_ready(&name, client)).await?;
+    let token =
+        args.labels.request(JoinTokenKind::Node, args.settings.name.as_ref().map(NodeName::as_str));
+    let name =
+        step(out, format!("joining {machine}"), join(&args.settings, &machine, token, client))
+            .await?;
+    let node =
+        step(out, format!("waiting for node/{name}"), wait_until_ready(&name, client)).await?;
     out.line(format_args!("node/{name} is ready at {}", node.underlay_ip))?;
     let labels = &node.metadata().labels;
     if args.labels.labels.iter().any(|(key, value)| labels.get(key) != Some(value)) {
-        out.warning(format_args!("--label applies only to a new node; use `clusterctl label node {name}`"));
+        out.warning(format_args!(
+            "--label applies only to a new node; use `clusterctl label node {name}`"
+        ));
     }
     if args.no_scheduler {
         return Ok(());
     }
-    let former = before.iter().find(|old| old.name() == name).and_then(|old| scheduler_at(&status, old));
+    let former =
+        before.iter().find(|old| old.name() == name).and_then(|old| scheduler_at(&status, old));
     let is_new = unix_ms().saturating_sub(node.metadata().created_at.ms()) < NEW_NODE_MS;
     if args.scheduler || former.is_some() || (is_new && status.schedulers.len() < SCHEDULERS) {
         add_scheduler(args, (&machine, &node), former.map(|one| one.id), connection, out).await?;
     } else if status.schedulers.len() < SCHEDULERS {
         out.note(format_args!(
-            "The cluster has fewer than {SCHEDULERS} schedulers; --scheduler adds one on this machine"
+            "The cluster has fewer than {SCHEDULERS} schedulers; --scheduler adds one on this \
+             machine"
         ));
     }
     Ok(())
 }
 
-/// Refuses to replace a node with a machine that lacks its volumes: a ready node's volumes don't fail over.
+/// Refuses to replace a node with a machine that lacks its volumes: a ready node's volumes don't
+/// fail over.
 async fn check_volumes(name: &str, machine: &Machine, client: &Client) -> Result<()> {
     let volumes = client.list::<Volume>(&Selection::default()).await?;
-    let own: Vec<&str> = volumes.iter().filter(|one| one.node == name).map(|one| one.name()).collect();
+    let own: Vec<&str> =
+        volumes.iter().filter(|one| one.node == name).map(|one| one.name()).collect();
     ensure!(
         own.is_empty() || machine.has_volumes().await?,
-        "{machine} lacks the volumes of node/{name}: {}; mount their disk, or first run `clusterctl node remove {name} \
-         --no-ssh`, which fails over to their replicas",
+        "{machine} lacks the volumes of node/{name}: {}; mount their disk, or first run \
+         `clusterctl node remove {name} --no-ssh`, which fails over to their replicas",
         own.join(", ")
     );
     Ok(())
@@ -134,9 +150,14 @@ async fn join(
     with_token(client, token, join).await
 }
 
-/// Waits until an existing node claims the address that the admin has given, and nothing else. Approves that once the
-/// node has gone silent at its old address, which the original of a cloned machine doesn't.
-async fn approve_address(name: Option<&str>, address: Option<Ipv4Addr>, client: &Client) -> Result<()> {
+/// Waits until an existing node claims the address that the admin has given, and nothing else.
+/// Approves that once the node has gone silent at its old address, which the original of a cloned
+/// machine doesn't.
+async fn approve_address(
+    name: Option<&str>,
+    address: Option<Ipv4Addr>,
+    client: &Client,
+) -> Result<()> {
     let Some((name, address)) = name.zip(address) else { return Ok(()) };
     let claims = format!("the address {address}:{AGENT_PORT}");
     while cluster_status::status(client).await?.unapproved_nodes.get(name) != Some(&claims) {
@@ -146,7 +167,8 @@ async fn approve_address(name: Option<&str>, address: Option<Ipv4Addr>, client: 
     while client.find::<Node>(name).await?.as_ref().is_some_and(is_ready) {
         ensure!(
             started.elapsed() < SILENCE_TIMEOUT,
-            "node/{name} still runs at its old address; if this machine is a clone, run `clusterctl leave` on it first"
+            "node/{name} still runs at its old address; if this machine is a clone, run \
+             `clusterctl leave` on it first"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -161,7 +183,10 @@ pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node
     while started.elapsed() < START_TIMEOUT {
         let claims = cluster_status::status(client).await?.unapproved_nodes.remove(name);
         if let Some(claims) = claims.filter(|claims| claims.starts_with("the address")) {
-            bail!("node/{name} claims {claims}; if that is right, run `clusterctl node approve {name}`");
+            bail!(
+                "node/{name} claims {claims}; if that is right, run `clusterctl node approve \
+                 {name}`"
+            );
         }
         match client.find::<Node>(name).await? {
             Some(node) if is_ready(&node) => return Ok(node),
@@ -169,7 +194,8 @@ pub(crate) async fn wait_until_ready(name: &str, client: &Client) -> Result<Node
         }
     }
     bail!(
-        "node/{name} has joined, but its agent doesn't connect; see `journalctl -u dray-node-agent` on the machine"
+        "node/{name} has joined, but its agent doesn't connect; see `journalctl -u \
+         dray-node-agent` on the machine"
     )
 }
 
@@ -191,20 +217,25 @@ async fn add_scheduler(
     }
     if let Some(id) = own.filter(|id| status.removed_schedulers.contains(id)) {
         bail!(
-            "{machine} has the data of scheduler {id}, which was removed; to make it a scheduler again, run `clusterctl \
-             leave --only scheduler --yes` on it, and repeat this command"
+            "{machine} has the data of scheduler {id}, which was removed; to make it a scheduler \
+             again, run `clusterctl leave --only scheduler --yes` on it, and repeat this command"
         );
     }
     if let Some(gone) = former.filter(|_| own.is_none()) {
         scheduler::remove(gone.id, false, connection, out).await?;
     }
     let token = args.labels.request(JoinTokenKind::Scheduler, Some(node.name()));
-    step(out, format!("starting a scheduler on {machine}"), join(&args.settings, machine, token, client))
-        .await?;
+    step(
+        out,
+        format!("starting a scheduler on {machine}"),
+        join(&args.settings, machine, token, client),
+    )
+    .await?;
     let status = cluster_status::best_status(client).await?.1;
+    let added = scheduler_at(&status, node)
+        .or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));
     let added =
-        scheduler_at(&status, node).or_else(|| status.schedulers.iter().find(|one| Some(one.id) == own));
-    let added = added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;
+        added.with_context(|| format!("no scheduler is at the address of node/{}", node.name()))?;
     scheduler::finish_adding(added.id, connection, out).await
 }
 

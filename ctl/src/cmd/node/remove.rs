@@ -1,4 +1,15 @@
-//! `node remove`. The machine may be compromised, so only the cluster says which node and scheduler it is.
+//! `node remove`. The machine may be compromised, so only the cluster says which node and scheduler
+//! it is.
+
+use std::ops::ControlFlow;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use dray_api::Object as _;
+use dray_client::{Client, Selection, request_id};
+use dray_proto::status::Reason;
+use dray_proto::v1::node_service_client::NodeServiceClient;
+use dray_proto::v1::{Checkpoint, DeleteNodeRequest, Image, Node, Volume};
 
 use super::add::scheduler_at;
 use crate::cluster_status;
@@ -9,14 +20,6 @@ use crate::object::{ObjectKind, bare_name};
 use crate::output::Printer;
 use crate::output::progress::step;
 use crate::render::status::is_ready;
-use anyhow::{Context as _, Result, bail, ensure};
-use dray_api::Object as _;
-use dray_client::{Client, Selection, request_id};
-use dray_proto::status::Reason;
-use dray_proto::v1::node_service_client::NodeServiceClient;
-use dray_proto::v1::{Checkpoint, DeleteNodeRequest, Image, Node, Volume};
-use std::ops::ControlFlow;
-use std::process::ExitCode;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -55,18 +58,27 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     let client = &connection.client()?;
     let status = cluster_status::best_status(client).await?.1;
     let name = bare_name(ObjectKind::Node, &args.node)?;
-    let node = if args.no_ssh { Some(client.get(&name).await?) } else { client.find::<Node>(&name).await? };
-    let machine =
-        if args.no_ssh { None } else { Some(open(args, &name, node.as_ref(), &status.cluster_id).await?) };
+    let node = if args.no_ssh {
+        Some(client.get(&name).await?)
+    } else {
+        client.find::<Node>(&name).await?
+    };
+    let machine = if args.no_ssh {
+        None
+    } else {
+        Some(open(args, &name, node.as_ref(), &status.cluster_id).await?)
+    };
     let scheduler = node.as_ref().and_then(|node| scheduler_at(&status, node)).map(|one| one.id);
     if let Some(id) = scheduler {
         scheduler::request_removal(id, true, client).await?;
     }
-    if let Some(machine) = machine.as_ref().filter(|_| !args.force && !node.as_ref().is_some_and(is_ready)) {
+    if let Some(machine) =
+        machine.as_ref().filter(|_| !args.force && !node.as_ref().is_some_and(is_ready))
+    {
         ensure!(
             !machine.has_volumes().await?,
-            "{machine} has volumes that may be newer than any copy; start its agent, so that they can migrate, or add \
-             --force"
+            "{machine} has volumes that may be newer than any copy; start its agent, so that they \
+             can migrate, or add --force"
         );
     }
     if let Some(node) = &node {
@@ -82,18 +94,22 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
     }
     match &machine {
         Some(machine) => {
-            let is_member =
-                |id: &u64| status.schedulers.iter().any(|one| one.id == *id) && Some(*id) != scheduler;
+            let is_member = |id: &u64| {
+                status.schedulers.iter().any(|one| one.id == *id) && Some(*id) != scheduler
+            };
             if let Some(id) = machine.scheduler_id().filter(is_member) {
                 bail!(
-                    "{machine} says that it is scheduler {id}; if so, run `clusterctl scheduler remove {id}`, and repeat this with --host"
+                    "{machine} says that it is scheduler {id}; if so, run `clusterctl scheduler \
+                     remove {id}`, and repeat this with --host"
                 );
             }
-            step(out, format!("erasing Dray from {machine}"), erase(machine, args.keep_packages)).await?
+            step(out, format!("erasing Dray from {machine}"), erase(machine, args.keep_packages))
+                .await?
         }
         None if scheduler.is_some() => {
             out.note(
-                "The machine has the cluster key. If it may be stolen, run `clusterctl cluster rotate-key`",
+                "The machine has the cluster key. If it may be stolen, run `clusterctl cluster \
+                 rotate-key`",
             );
         }
         None => {}
@@ -104,16 +120,19 @@ pub(super) async fn run(args: &Args, connection: &Connection, out: &mut Printer)
 /// Opens the node's machine, and checks that it is no other one.
 async fn open(args: &Args, name: &str, node: Option<&Node>, cluster_id: &str) -> Result<Machine> {
     let host = args.host.clone().or_else(|| Some(format!("root@{}", node?.underlay_ip)));
-    let host =
-        host.with_context(|| format!("node {name} not found; to finish erasing its machine, add --host"))?;
+    let host = host.with_context(|| {
+        format!("node {name} not found; to finish erasing its machine, add --host")
+    })?;
     let machine = Machine::open(Some(&host), &args.ssh).await;
-    let machine =
-        machine.context("failed to reach the machine; name it with --host, or add --no-ssh if it is gone")?;
+    let machine = machine.context(
+        "failed to reach the machine; name it with --host, or add --no-ssh if it is gone",
+    )?;
     ensure!(
         machine.cluster.as_deref() == Some(cluster_id)
             && machine.node_name() == Some(name)
             && node.is_none_or(|node| machine.has_address(&node.underlay_ip)),
-        "{machine} isn't node {name} of this cluster; name its machine with --host, or add --no-ssh if that is gone"
+        "{machine} isn't node {name} of this cluster; name its machine with --host, or add \
+         --no-ssh if that is gone"
     );
     Ok(machine)
 }
@@ -129,7 +148,10 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
         return request_deletion(name, force, true, client).await;
     }
     let drained = drain::run(&drain::Args::of(name), client, out).await?;
-    ensure!(drained != crate::cmd::EXIT_INTERRUPTED.into(), "interrupted; repeat the command to continue");
+    ensure!(
+        drained != crate::cmd::EXIT_INTERRUPTED.into(),
+        "interrupted; repeat the command to continue"
+    );
     ensure!(
         force || drained == ExitCode::SUCCESS,
         "node/{name} wasn't removed; --force stops its remaining tasks"
@@ -137,8 +159,8 @@ async fn evacuate(node: &Node, args: &Args, client: &Client, out: &mut Printer) 
     let left = if force { Vec::new() } else { only_on(name, client).await? };
     ensure!(
         left.is_empty(),
-        "node/{name} wasn't removed, because no other ready node has {}; move volumes with `clusterctl volume move`, wait \
-         for the rest to be copied, or delete them",
+        "node/{name} wasn't removed, because no other ready node has {}; move volumes with \
+         `clusterctl volume move`, wait for the rest to be copied, or delete them",
         left.join(", ")
     );
     Ok(())
@@ -151,29 +173,41 @@ async fn only_on(name: &str, client: &Client) -> Result<Vec<String>> {
     let ready: Vec<&str> = nodes.iter().filter(|one| is_ready(one)).map(|one| one.name()).collect();
     let is_last = |holders: &[String]| is_last_holder(name, holders, &ready);
     let volumes = client.list::<Volume>(all).await?.into_iter().filter(|one| one.node == name);
-    let checkpoints = client.list::<Checkpoint>(all).await?.into_iter().filter(|one| is_last(&one.holders));
+    let checkpoints =
+        client.list::<Checkpoint>(all).await?.into_iter().filter(|one| is_last(&one.holders));
     let images = client.list::<Image>(all).await?.into_iter().filter(|one| is_last(&one.nodes));
     let volumes = volumes.map(|one| format!("volume/{}", one.name()));
     let checkpoints = checkpoints.map(|one| format!("checkpoint/{}", one.name()));
-    Ok(volumes.chain(checkpoints).chain(images.map(|one| format!("image/{}", one.name()))).collect())
+    Ok(volumes
+        .chain(checkpoints)
+        .chain(images.map(|one| format!("image/{}", one.name())))
+        .collect())
 }
 
 fn is_last_holder(node: &str, holders: &[String], ready: &[&str]) -> bool {
-    holders.iter().any(|one| one == node) && holders.iter().all(|one| one == node || !ready.contains(&&**one))
+    holders.iter().any(|one| one == node)
+        && holders.iter().all(|one| one == node || !ready.contains(&&**one))
 }
 
 async fn delete(name: &str, client: &Client) -> Result<()> {
     request_deletion(name, true, false, client).await?;
     match super::revoke(client, name).await {
         // The key is already revoked.
-        Err(error) if error.has_reason(Reason::NodeNotApproved) || error.has_reason(Reason::NotFound) => {}
+        Err(error)
+            if error.has_reason(Reason::NodeNotApproved) || error.has_reason(Reason::NotFound) => {}
         revoked => revoked?,
     }
-    let is_gone = |node: Option<&Node>| node.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
+    let is_gone =
+        |node: Option<&Node>| node.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(()));
     Ok(client.wait(name, is_gone).await?)
 }
 
-async fn request_deletion(name: &str, force: bool, validate_only: bool, client: &Client) -> Result<()> {
+async fn request_deletion(
+    name: &str,
+    force: bool,
+    validate_only: bool,
+    client: &Client,
+) -> Result<()> {
     let request = DeleteNodeRequest {
         name: name.into(),
         force,
@@ -181,7 +215,9 @@ async fn request_deletion(name: &str, force: bool, validate_only: bool, client: 
         validate_only,
         ..Default::default()
     };
-    client.call(async |channel| NodeServiceClient::new(channel).delete_node(request.clone()).await).await?;
+    client
+        .call(async |channel| NodeServiceClient::new(channel).delete_node(request.clone()).await)
+        .await?;
     Ok(())
 }
 
@@ -196,7 +232,11 @@ mod tests {
     #[test]
     fn only_a_copy_on_another_ready_node_counts() {
         let is_last = |holders: &str| {
-            super::is_last_holder("a", &holders.split(' ').map(String::from).collect::<Vec<_>>(), &["a", "b"])
+            super::is_last_holder(
+                "a",
+                &holders.split(' ').map(String::from).collect::<Vec<_>>(),
+                &["a", "b"],
+            )
         };
         assert!(is_last("a") && is_last("a lost"));
         assert!(!(is_last("a b") || is_last("b") || is_last("lost")));

@@ -1,12 +1,13 @@
 //! Looks up Docker's credentials for a registry, from a credential helper or `config.json`.
 
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use dray_model::image::DOCKER_HUB;
 use serde_json::Value;
-use std::io::Write;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
 /// The key under which Docker stores the credentials for Docker Hub.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -19,8 +20,11 @@ pub(super) fn credentials(host: &str) -> Result<(String, String)> {
         .or_else(home)
         .context("failed to determine the home directory; set DOCKER_CONFIG")?;
     let file = dir.join("config.json");
-    let find = || find(&serde_json::from_slice(&std::fs::read(&file)?)?, host, run_credential_helper);
-    find().with_context(|| format!("failed to get the credentials for {host} from {}", file.display()))
+    let find =
+        || find(&serde_json::from_slice(&std::fs::read(&file)?)?, host, run_credential_helper);
+    find().with_context(|| {
+        format!("failed to get the credentials for {host} from {}", file.display())
+    })
 }
 
 fn find(
@@ -37,15 +41,22 @@ fn find(
                 .as_str()
                 .with_context(|| format!("the credential helper's response has no {name} field"))
         };
-        ensure!(field("Username")? != "<token>", "identity tokens are not supported; log in with --username");
+        ensure!(
+            field("Username")? != "<token>",
+            "identity tokens are not supported; log in with --username"
+        );
         return Ok((field("Username")?.into(), field("Secret")?.into()));
     }
-    let stored =
-        config["auths"][key]["auth"].as_str().context("no credentials found; run `docker login` first")?;
+    let stored = config["auths"][key]["auth"]
+        .as_str()
+        .context("no credentials found; run `docker login` first")?;
     let stored = String::from_utf8(BASE64_STANDARD.decode(stored)?)?;
     let (username, password) =
         stored.split_once(':').context("invalid `auth` entry: expected USER:PASSWORD")?;
-    ensure!(!password.is_empty(), "the stored credentials have no password; log in with --username");
+    ensure!(
+        !password.is_empty(),
+        "the stored credentials have no password; log in with --username"
+    );
     Ok((username.into(), password.into()))
 }
 
@@ -58,20 +69,28 @@ fn run_credential_helper(helper: &str, key: &str) -> Result<Value> {
     // Ignore write errors: if the helper exits early, its output is reported below.
     let _ = child.stdin.take().map(|mut input| input.write_all(key.as_bytes()));
     let output = child.wait_with_output()?;
-    ensure!(output.status.success(), "{program} failed: {}", String::from_utf8_lossy(&output.stdout).trim());
-    serde_json::from_slice(&output.stdout).with_context(|| format!("{program} returned invalid JSON"))
+    ensure!(
+        output.status.success(),
+        "{program} failed: {}",
+        String::from_utf8_lossy(&output.stdout).trim()
+    );
+    serde_json::from_slice(&output.stdout)
+        .with_context(|| format!("{program} returned invalid JSON"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn prefers_cred_helpers_then_creds_store_then_auths() {
         let login = |config: &Value, host| {
             let ask = |helper: &str, key: &str| Ok(json!({"Username": helper, "Secret": key}));
-            find(config, host, ask).map(|(username, password)| format!("{username} {password}")).ok()
+            find(config, host, ask)
+                .map(|(username, password)| format!("{username} {password}"))
+                .ok()
         };
         let mut config = json!({"credHelpers": {"ecr.example": "ecr"}, "auths": {DOCKER_HUB_KEY: {"auth": "YW5uOmE6Yg=="}}});
         assert_eq!(login(&config, "ecr.example").unwrap(), "ecr ecr.example");

@@ -1,12 +1,15 @@
 //! Parsers for the `run` flags that accept `docker run` syntax.
 
-use crate::env_var::parse_env_var;
+use std::path::PathBuf;
+
 use anyhow::Context;
 use dray_model::resources::{MemoryBytes, QuantityError};
 use dray_proto::v1::EnvVar;
-use std::path::PathBuf;
 
-/// Parses a memory size in manifest units (`64Mi`, `64M`) or Docker's binary units (`64m`, `2g`, `512mb`).
+use crate::env_var::parse_env_var;
+
+/// Parses a memory size in manifest units (`64Mi`, `64M`) or Docker's binary units (`64m`, `2g`,
+/// `512mb`).
 pub(super) fn parse_memory(text: &str) -> Result<MemoryBytes, QuantityError> {
     text.parse().or_else(|error| {
         let lower = text.to_ascii_lowercase();
@@ -20,11 +23,14 @@ pub(super) fn parse_memory(text: &str) -> Result<MemoryBytes, QuantityError> {
 pub(super) fn environment(files: &[PathBuf], flags: &[String]) -> anyhow::Result<Vec<EnvVar>> {
     let mut all = Vec::new();
     for file in files {
-        let text =
-            std::fs::read_to_string(file).with_context(|| format!("failed to read {}", file.display()))?;
-        let lines =
-            text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        // As in Docker, quotes are part of the value, and a bare name that isn't set locally is skipped.
+        let text = std::fs::read_to_string(file)
+            .with_context(|| format!("failed to read {}", file.display()))?;
+        let lines = text
+            .lines()
+            .map(str::trim_start)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
+        // As in Docker, quotes are part of the value, and a bare name that isn't set locally is
+        // skipped.
         all.extend(lines.filter_map(|line| parse_env_var(line).ok()));
     }
     for flag in flags {
@@ -44,9 +50,13 @@ mod tests {
 
     #[test]
     fn parses_docker_size_units() {
-        for (text, bytes) in
-            [("64m", 64 << 20), ("1.5g", 3 << 29), ("512MB", 512 << 20), ("64Mi", 64 << 20), ("9b", 9)]
-        {
+        for (text, bytes) in [
+            ("64m", 64 << 20),
+            ("1.5g", 3 << 29),
+            ("512MB", 512 << 20),
+            ("64Mi", 64 << 20),
+            ("9b", 9),
+        ] {
             assert_eq!(parse_memory(text).unwrap(), MemoryBytes(bytes), "{text}");
         }
         assert!(parse_memory("64x").is_err());

@@ -1,13 +1,14 @@
-//! Reads the values of a secret or config from files, arguments and stdin. Error messages never include a
-//! value.
+//! Reads the values of a secret or config from files, arguments and stdin. Error messages never
+//! include a value.
+
+use std::fs::{self, File};
+use std::io::{IsTerminal as _, Read, stdin};
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use dray_model::secret::SecretEntries;
 use dray_model::validate::SECRET_BYTES_MAX;
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices, tcgetattr, tcsetattr};
-use std::fs::{self, File};
-use std::io::{IsTerminal as _, Read, stdin};
-use std::path::Path;
 
 /// The byte that a terminal sends for Ctrl-C.
 const CTRL_C: u8 = 3;
@@ -18,15 +19,15 @@ const MAX_TTY_LINE_BYTES: usize = 4096;
 #[derive(Debug, clap::Args)]
 #[group(id = "values", required = true)]
 pub(super) struct Args {
-    /// Read a value from a file, keyed by the file name unless KEY is given. A directory adds one key per
-    /// file
+    /// Read a value from a file, keyed by the file name unless KEY is given. A directory adds one
+    /// key per file
     #[arg(long, value_name = "[KEY=]PATH")]
     from_file: Vec<String>,
     /// Set a literal value. It is visible in the shell history and to other users of this machine
     #[arg(long, value_name = "KEY=VALUE")]
     from_literal: Vec<String>,
-    /// Read the value of KEY from stdin. The trailing newline of a single line is removed, and terminal input
-    /// is not echoed
+    /// Read the value of KEY from stdin. The trailing newline of a single line is removed, and
+    /// terminal input is not echoed
     #[arg(long, value_name = "KEY")]
     from_stdin: Option<String>,
 }
@@ -43,7 +44,10 @@ impl Args {
             pairs.push((key.to_owned(), value.into()));
         }
         if let Some(key) = &self.from_stdin {
-            pairs.push((key.clone(), read_stdin(key).context("failed to read the value from stdin")?));
+            pairs.push((
+                key.clone(),
+                read_stdin(key).context("failed to read the value from stdin")?,
+            ));
         }
         let mut entries = SecretEntries::new();
         for (key, value) in pairs {
@@ -57,13 +61,14 @@ impl Args {
 }
 
 fn files(argument: &str) -> Result<Vec<(String, Vec<u8>)>> {
-    let named =
-        |path: &Path| Ok((path.file_name().unwrap_or_default().to_string_lossy().into(), file(path)?));
+    let named = |path: &Path| {
+        Ok((path.file_name().unwrap_or_default().to_string_lossy().into(), file(path)?))
+    };
     match argument.split_once('=') {
         Some((key, path)) => Ok(vec![(key.into(), file(path.as_ref())?)]),
         None if Path::new(argument).is_dir() => {
-            let entries =
-                fs::read_dir(argument).with_context(|| format!("failed to read directory {argument}"))?;
+            let entries = fs::read_dir(argument)
+                .with_context(|| format!("failed to read directory {argument}"))?;
             entries.map(|entry| named(&entry?.path())).collect()
         }
         None => Ok(vec![named(argument.as_ref())?]),
@@ -80,7 +85,11 @@ fn file(path: &Path) -> Result<Vec<u8>> {
 fn read_limited(from: impl Read) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     from.take(SECRET_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    ensure!(bytes.len() <= SECRET_BYTES_MAX, "value exceeds the limit of {} KiB", SECRET_BYTES_MAX >> 10);
+    ensure!(
+        bytes.len() <= SECRET_BYTES_MAX,
+        "value exceeds the limit of {} KiB",
+        SECRET_BYTES_MAX >> 10
+    );
     Ok(bytes)
 }
 
@@ -93,8 +102,8 @@ fn read_stdin(prompt: &str) -> Result<Vec<u8>> {
     Ok(value.to_vec())
 }
 
-/// Prompts for a line with echo disabled. Ctrl-C ends the line instead of raising SIGINT, so the terminal is
-/// always restored.
+/// Prompts for a line with echo disabled. Ctrl-C ends the line instead of raising SIGINT, so the
+/// terminal is always restored.
 fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
     let before = tcgetattr(stdin())?;
     let mut silent = before.clone();
@@ -117,8 +126,8 @@ fn prompt_hidden(prompt: &str) -> Result<Vec<u8>> {
     Ok(line)
 }
 
-/// Strips the trailing newline from a single line of text, such as the one `echo` adds to a password.
-/// Multi-line and binary input is returned unchanged.
+/// Strips the trailing newline from a single line of text, such as the one `echo` adds to a
+/// password. Multi-line and binary input is returned unchanged.
 fn strip_newline(bytes: &[u8]) -> &[u8] {
     match str::from_utf8(bytes).map(|text| text.lines().collect::<Vec<_>>()).as_deref() {
         Ok([line]) => line.as_bytes(),

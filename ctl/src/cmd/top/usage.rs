@@ -1,19 +1,24 @@
-//! `clusterctl top nodes` and `top tasks`: show used and reserved CPU and memory, from the same metrics that
-//! the scheduler uses for load balancing.
+//! `clusterctl top nodes` and `top tasks`: show used and reserved CPU and memory, from the same
+//! metrics that the scheduler uses for load balancing.
+
+use std::cmp::Reverse;
+
+use dray_api::Object as _;
+use dray_api::json::Json;
+use dray_client::{Client, RESPONSE_BYTES_MAX, Selection};
+use dray_proto::v1::balancer_service_client::BalancerServiceClient;
+use dray_proto::v1::{
+    ListTaskUsageRequest, ListTaskUsageResponse, MeasuredTask, Node, ResourceAmounts,
+};
+use serde_json::{Value, json};
 
 use crate::object::{self, ObjectKind};
 use crate::output::text::{bytes, cpu_cores, share};
 use crate::output::{Printer, Scope, table};
 use crate::stream::container::ReportFormat;
-use dray_api::Object as _;
-use dray_api::json::Json;
-use dray_client::{Client, RESPONSE_BYTES_MAX, Selection};
-use dray_proto::v1::balancer_service_client::BalancerServiceClient;
-use dray_proto::v1::{ListTaskUsageRequest, ListTaskUsageResponse, MeasuredTask, Node, ResourceAmounts};
-use serde_json::{Value, json};
-use std::cmp::Reverse;
 
-const NODE_COLUMNS: [&str; 5] = ["NODE", "CPU USED", "CPU RESERVED", "MEMORY USED", "MEMORY RESERVED"];
+const NODE_COLUMNS: [&str; 5] =
+    ["NODE", "CPU USED", "CPU RESERVED", "MEMORY USED", "MEMORY RESERVED"];
 const TASK_COLUMNS: [&str; 8] = [
     "TASK",
     "NODE",
@@ -38,7 +43,9 @@ pub(super) async fn nodes(
     };
     match output {
         ReportFormat::Table => Ok(out.table(&NODE_COLUMNS, all.iter().map(node_row))?),
-        ReportFormat::Json => out.json(&json!({ "items": all.iter().map(node_view).collect::<Vec<_>>() })),
+        ReportFormat::Json => {
+            out.json(&json!({ "items": all.iter().map(node_view).collect::<Vec<_>>() }))
+        }
     }
 }
 
@@ -65,8 +72,8 @@ pub(super) async fn tasks(
     Ok(())
 }
 
-/// Fetches the resource usage of tasks, sorted by CPU usage in descending order. An empty `workload`
-/// matches all.
+/// Fetches the resource usage of tasks, sorted by CPU usage in descending order. An empty
+/// `workload` matches all.
 pub(crate) async fn fetch_task_usage(
     client: &Client,
     workload: &str,
@@ -102,12 +109,17 @@ pub(crate) fn task_table(tasks: &[MeasuredTask], scope: Scope<'_>) -> String {
             cpu_cores(reserved.cpu_millis),
             bytes(usage.working_set_bytes),
             bytes(reserved.memory_bytes),
-            usage.cpu_pressure_permille.map_or("-".into(), |permille| format!("{}%", permille / 10)),
+            usage
+                .cpu_pressure_permille
+                .map_or("-".into(), |permille| format!("{}%", permille / 10)),
             task.recommended.map_or("-".into(), recommended),
         ];
         [scope.cells(&task.task), cells].concat()
     };
-    table::plain(&[scope.column().as_slice(), &TASK_COLUMNS].concat(), tasks.iter().map(row).collect())
+    table::plain(
+        &[scope.column().as_slice(), &TASK_COLUMNS].concat(),
+        tasks.iter().map(row).collect(),
+    )
 }
 
 fn node_row(node: &Node) -> Vec<String> {

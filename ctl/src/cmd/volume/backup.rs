@@ -2,18 +2,20 @@
 //!
 //! restic runs on the client, so the encryption key never leaves this machine.
 
-use super::file::{print_imported, receive, send};
-use super::list;
-use crate::error::{UsageError, bail_usage};
-use crate::output::Printer;
-use crate::output::text::bytes;
+use std::process::ExitCode;
+use std::time::Duration;
+
 use anyhow::Context;
 use dray_api::Object as _;
 use dray_backup::{BackupError, BackupGroup, Repository, RetentionPolicy, Volumes, select_backup};
 use dray_client::Client;
 use dray_linux::clock::unix_ms;
-use std::process::ExitCode;
-use std::time::Duration;
+
+use super::file::{print_imported, receive, send};
+use super::list;
+use crate::error::{UsageError, bail_usage};
+use crate::output::Printer;
+use crate::output::text::bytes;
 
 pub(super) const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -98,7 +100,8 @@ pub(super) async fn backup(
 ) -> anyhow::Result<ExitCode> {
     if args.every.is_some() {
         bail_usage!(
-            "--every is not supported; to schedule backups, apply a BackupSchedule (see docs/data.md)"
+            "--every is not supported; to schedule backups, apply a BackupSchedule (see \
+             docs/data.md)"
         );
     }
     // Select before opening the repository, so that a mistyped name doesn't create one.
@@ -114,12 +117,19 @@ pub(super) async fn backup(
     let keep = RetentionPolicy { last: args.keep, within: args.keep_within };
     let mut code = ExitCode::SUCCESS;
     for group in &groups {
-        let names = group.volumes.keys().map(|name| format!("volume/{name}")).collect::<Vec<_>>().join(", ");
+        let names = group
+            .volumes
+            .keys()
+            .map(|name| format!("volume/{name}"))
+            .collect::<Vec<_>>()
+            .join(", ");
         match save(group, &repository, client, out).await {
             Ok(size) => {
                 out.line(format_args!("{names} backed up: {} read", bytes(size)))?;
                 if let Err(error) = repository.forget_expired(group, keep).await {
-                    out.warning(format_args!("failed to delete expired backups of {names}: {error}"));
+                    out.warning(format_args!(
+                        "failed to delete expired backups of {names}: {error}"
+                    ));
                 }
             }
             Err(error) => code = out.failure(&error.context(format!("failed to back up {names}"))),
@@ -137,7 +147,8 @@ async fn save(
     let mut upload = repository.upload(group)?;
     let size_bytes = match receive(client, &group.name, &mut upload.input, out).await {
         Ok(size_bytes) => size_bytes,
-        // Flatten the error: a broken pipe in the cause chain would make `clusterctl` exit silently.
+        // Flatten the error: a broken pipe in the cause chain would make `clusterctl` exit
+        // silently.
         Err(error) => return Err(upload.abort(format!("{error:#}")).await.into()),
     };
     upload.commit(&volumes(client).await?).await?;
@@ -155,35 +166,44 @@ pub(super) async fn restore(
     if args.restore_as.is_none() && ![source, dray_model::namespace::DEFAULT].contains(&namespace) {
         let short = dray_model::namespace::short(&args.name);
         let message = format!(
-            "the backup is from the namespace {source}; add `--as {short}` to restore it into {namespace}, or use `-n {source}`"
+            "the backup is from the namespace {source}; add `--as {short}` to restore it into \
+             {namespace}, or use `-n {source}`"
         );
         return Err(UsageError(message).into());
     }
     let repository = Repository::new(&args.repo);
     let snapshots = repository.snapshots().await.map_err(explain);
-    let snapshots = snapshots.with_context(|| format!("failed to open repository {}", repository.name()))?;
-    let snapshot =
-        select_backup(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms()).map_err(explain)?;
+    let snapshots =
+        snapshots.with_context(|| format!("failed to open repository {}", repository.name()))?;
+    let snapshot = select_backup(&args.name, args.snapshot.as_deref(), &snapshots, unix_ms())
+        .map_err(explain)?;
     out.line(format_args!("restoring backup {}", snapshot.describe()))?;
     let (restic, data) = repository.download(snapshot)?;
-    let task = args.name.split_once('/').filter(|_| snapshot.volumes().len() > 1).map(|(task, _)| task);
+    let task =
+        args.name.split_once('/').filter(|_| snapshot.volumes().len() > 1).map(|(task, _)| task);
     let name = args.restore_as.as_deref().or(task).unwrap_or(&args.name);
     let sent = send(client, name, data).await;
     // If restic failed, the node received a truncated stream.
     let cause = restic.wait().await.err().map(|error| format!(" ({error})")).unwrap_or_default();
-    let volumes =
-        sent.with_context(|| format!("failed to restore {name} from backup {}{cause}", snapshot.short_id))?;
+    let volumes = sent.with_context(|| {
+        format!("failed to restore {name} from backup {}{cause}", snapshot.short_id)
+    })?;
     print_imported(name, &volumes, namespace, out)
 }
 
 async fn volumes(client: &Client) -> anyhow::Result<Volumes> {
-    Ok(list(client).await?.iter().map(|volume| (volume.name().to_owned(), volume.created_ms())).collect())
+    Ok(list(client)
+        .await?
+        .iter()
+        .map(|volume| (volume.name().to_owned(), volume.created_ms()))
+        .collect())
 }
 
 fn explain(error: BackupError) -> anyhow::Error {
     match error {
         BackupError::NoRepository { .. } => {
-            UsageError(format!("{error}; if the location is correct, use --init to create it")).into()
+            UsageError(format!("{error}; if the location is correct, use --init to create it"))
+                .into()
         }
         BackupError::Usage(message) => UsageError(message).into(),
         BackupError::Failed(_) => error.into(),

@@ -1,11 +1,10 @@
 //! `volume export` and `volume import`: stream volumes to and from files, stdout or stdin.
 
-use crate::output::Printer;
-use crate::output::progress::TransferProgress;
-use crate::output::text::bytes;
-use crate::stream::container::next;
-use crate::stream::download;
-use crate::wait::unless_interrupted;
+use std::io::IsTerminal;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+
 use anyhow::{Context, ensure};
 use dray_api::Object as _;
 use dray_client::{Client, RetryPolicy};
@@ -13,12 +12,15 @@ use dray_proto::v1::import_volume_request::Message;
 use dray_proto::v1::volume_service_client::VolumeServiceClient;
 use dray_proto::v1::{ExportVolumeRequest, ImportVolumeRequest, ImportVolumeStart, Volume};
 use futures::stream::{self, Stream};
-use std::io::IsTerminal;
-use std::os::fd::AsFd;
-use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::output::Printer;
+use crate::output::progress::TransferProgress;
+use crate::output::text::bytes;
+use crate::stream::container::next;
+use crate::stream::download;
+use crate::wait::unless_interrupted;
 
 /// Maximum number of volume bytes per gRPC message.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -57,13 +59,16 @@ pub(super) async fn import(
     out: &mut Printer,
 ) -> anyhow::Result<()> {
     let from = match file {
-        Some(path) => File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?,
+        Some(path) => {
+            File::open(path).await.with_context(|| format!("failed to open {}", path.display()))?
+        }
         None => dup_as_file(&std::io::stdin())?,
     };
     print_imported(name, &send(client, name, from).await?, namespace, out)
 }
 
-/// Prints the names of the imported volumes, and how to attach them if the requested name was unavailable.
+/// Prints the names of the imported volumes, and how to attach them if the requested name was
+/// unavailable.
 pub(super) fn print_imported(
     requested: &str,
     volumes: &[Volume],
@@ -78,16 +83,20 @@ pub(super) fn print_imported(
     let unsuffixed =
         renamed.and_then(|name| name.rsplit_once('.')).filter(|(wanted, _)| wanted.contains('/'));
     if let Some((name, (wanted, _))) = renamed.zip(unsuffixed) {
-        let [name, wanted] = [name, wanted].map(|name| dray_model::namespace::absolute(name, namespace));
-        let others = if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
+        let [name, wanted] =
+            [name, wanted].map(|name| dray_model::namespace::absolute(name, namespace));
+        let others =
+            if volumes.len() > 1 { " (this attaches all the imported volumes)" } else { "" };
         out.note(format_args!(
-            "the name {wanted} was not available; to use the new volume, scale the workload to 0 and run `clusterctl volume attach {name} {wanted}`{others}"
+            "the name {wanted} was not available; to use the new volume, scale the workload to 0 \
+             and run `clusterctl volume attach {name} {wanted}`{others}"
         ));
     }
     Ok(())
 }
 
-/// Downloads a snapshot of a volume, or of all volumes of a task, into `to`. Returns its size in bytes.
+/// Downloads a snapshot of a volume, or of all volumes of a task, into `to`. Returns its size in
+/// bytes.
 pub(super) async fn receive(
     client: &Client,
     name: &str,
@@ -95,11 +104,15 @@ pub(super) async fn receive(
     out: &Printer,
 ) -> anyhow::Result<u64> {
     let open = async |channel| {
-        VolumeServiceClient::new(channel).export_volume(ExportVolumeRequest { name: name.to_owned() }).await
+        VolumeServiceClient::new(channel)
+            .export_volume(ExportVolumeRequest { name: name.to_owned() })
+            .await
     };
     let mut chunks = client.call_with(RetryPolicy::FailFast, None, open).await?;
     let mut progress = TransferProgress::new(out);
-    while let Some(chunk) = next(&mut chunks).await.with_context(|| format!("failed to export {name}"))? {
+    while let Some(chunk) =
+        next(&mut chunks).await.with_context(|| format!("failed to export {name}"))?
+    {
         to.write_all(&chunk.data).await.context("failed to write the volume data")?;
         progress.add(&chunk.data);
     }
@@ -108,11 +121,12 @@ pub(super) async fn receive(
     Ok(progress.bytes)
 }
 
-/// The input of a volume upload, shared between the retries of the request. Only one attempt can take it,
-/// because the input can't be rewound.
+/// The input of a volume upload, shared between the retries of the request. Only one attempt can
+/// take it, because the input can't be rewound.
 type TakeOnce<R> = Arc<Mutex<Option<R>>>;
 
-/// Uploads data in the format of `volume export`, read from `from`, and returns the volumes created from it.
+/// Uploads data in the format of `volume export`, read from `from`, and returns the volumes created
+/// from it.
 pub(super) async fn send<R>(client: &Client, name: &str, from: R) -> anyhow::Result<Vec<Volume>>
 where
     R: AsyncRead + Unpin + Send + 'static,
@@ -120,17 +134,24 @@ where
     let from: TakeOnce<R> = Arc::new(Mutex::new(Some(from)));
     let send = async |channel| {
         if from.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
-            return Err(tonic::Status::data_loss("the upload was interrupted; run the command again"));
+            return Err(tonic::Status::data_loss(
+                "the upload was interrupted; run the command again",
+            ));
         }
-        VolumeServiceClient::new(channel).import_volume(messages(name.to_owned(), Arc::clone(&from))).await
+        VolumeServiceClient::new(channel)
+            .import_volume(messages(name.to_owned(), Arc::clone(&from)))
+            .await
     };
     let sent = client.call_with(RetryPolicy::FailFast, None, send).await;
     Ok(sent.with_context(|| format!("failed to import {name}"))?.items)
 }
 
-/// Builds the gRPC request stream that imports a volume: the name, followed by the data. A read error
-/// truncates the stream, which the receiving node detects.
-fn messages<R>(name: String, from: TakeOnce<R>) -> impl Stream<Item = ImportVolumeRequest> + Send + 'static
+/// Builds the gRPC request stream that imports a volume: the name, followed by the data. A read
+/// error truncates the stream, which the receiving node detects.
+fn messages<R>(
+    name: String,
+    from: TakeOnce<R>,
+) -> impl Stream<Item = ImportVolumeRequest> + Send + 'static
 where
     R: AsyncRead + Unpin + Send + 'static,
 {
@@ -145,5 +166,8 @@ where
             Some((request(Message::Chunk(piece.into())), Some(reader)))
         }
     });
-    stream::StreamExt::chain(stream::iter([request(Message::Start(ImportVolumeStart { name }))]), content)
+    stream::StreamExt::chain(
+        stream::iter([request(Message::Start(ImportVolumeStart { name }))]),
+        content,
+    )
 }

@@ -11,7 +11,8 @@ use crate::flows::{GATEWAY_MARK, GATEWAY_MARK_MASK, PublishedPort, Transport};
 use crate::node::{NodeSpec, WIREGUARD_LINK};
 use crate::service::backend_table;
 
-/// Maximum number of external connections per task. By default, conntrack holds 262,144 entries in total.
+/// Maximum number of external connections per task. By default, conntrack holds 262,144 entries in
+/// total.
 const CONNECTIONS_MAX: u32 = 32_768;
 
 /// Per-task DNS limits: UDP queries per second, and concurrent TCP connections to the resolver.
@@ -21,12 +22,12 @@ const DNS_CONNECTIONS_MAX: u32 = 100;
 /// Seed of the hash that maps clients to tasks for session affinity. The value is arbitrary.
 const AFFINITY_HASH_SEED: u32 = 0xd7a9;
 
-/// Where clouds serve a machine's credentials and user data: at link-local addresses (RFC 3927), and in Alibaba Cloud,
-/// Azure and Oracle Cloud at these.
+/// Where clouds serve a machine's credentials and user data: at link-local addresses (RFC 3927),
+/// and in Alibaba Cloud, Azure and Oracle Cloud at these.
 const METADATA_ADDRESSES: &str = "{ 169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192 }";
 
-/// Rules for IP fragments. Only the first fragment has a transport header to match on. TCP fragments are
-/// dropped, because a split header would hide its flags from the rules.
+/// Rules for IP fragments. Only the first fragment has a transport header to match on. TCP
+/// fragments are dropped, because a split header would hide its flags from the rules.
 const FRAGMENT_RULES: &str = "        meta l4proto tcp ip frag-off & 0x3fff != 0 drop
         ip frag-off & 0x1fff != 0 accept
 ";
@@ -40,8 +41,8 @@ pub(super) struct Node<'a> {
 
 /// Renders the complete ruleset for `nft -f`.
 pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
-    let emptied =
-        ["bridge", "ip"].map(|family| format!("table {family} dray {{ }}\ndelete table {family} dray\n"));
+    let emptied = ["bridge", "ip"]
+        .map(|family| format!("table {family} dray {{ }}\ndelete table {family} dray\n"));
     [
         emptied.concat(),
         bridge(node, rules),
@@ -53,8 +54,8 @@ pub(super) fn render(node: &Node<'_>, rules: &FirewallRules) -> String {
     .concat()
 }
 
-/// Returns the instances that are new in `wanted`, if their elements in the anti-spoofing sets are all that
-/// the ruleset `applied` lacks.
+/// Returns the instances that are new in `wanted`, if their elements in the anti-spoofing sets are
+/// all that the ruleset `applied` lacks.
 pub(super) fn added_instances(
     applied: &FirewallRules,
     wanted: &FirewallRules,
@@ -74,8 +75,8 @@ pub(super) fn added_instances(
     (updated == *wanted).then_some(added)
 }
 
-/// Renders the chains that make a UDP reply come from the floating IP that a client in the cluster has asked.
-/// A server on the wildcard address answers such a client from its task's address.
+/// Renders the chains that make a UDP reply come from the floating IP that a client in the cluster
+/// has asked. A server on the wildcard address answers such a client from its task's address.
 fn floating_replies(node: &Node<'_>, rules: &FirewallRules) -> String {
     let mut pairs = Vec::new();
     for (address, floating) in &rules.floating {
@@ -155,8 +156,8 @@ fn floating_ports(rules: &FirewallRules) -> String {
     set("floating_ports", "ipv4_addr . inet_proto . inet_service", ports)
 }
 
-/// Renders a chain for each distinct set of admitted clients, and the map from closed tasks to their chains. So the
-/// tasks of an isolated namespace share one list of its addresses.
+/// Renders a chain for each distinct set of admitted clients, and the map from closed tasks to
+/// their chains. So the tasks of an isolated namespace share one list of its addresses.
 fn admitted(clients_by_task: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>) -> String {
     let mut tasks_by_clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (task, clients) in clients_by_task.iter().filter(|(_, clients)| !clients.is_empty()) {
@@ -166,7 +167,8 @@ fn admitted(clients_by_task: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>) -> String 
     let mut chains = String::new();
     let mut jumps = Vec::new();
     for (number, (clients, tasks)) in tasks_by_clients.into_iter().enumerate() {
-        chains += &format!("    chain admit_{number} {{ ip saddr {{ {} }} accept; }}\n", list(clients));
+        chains +=
+            &format!("    chain admit_{number} {{ ip saddr {{ {} }} accept; }}\n", list(clients));
         jumps.extend(tasks.into_iter().map(|task| format!("{task} : jump admit_{number}")));
     }
 
@@ -191,8 +193,10 @@ fn bridge(node: &Node<'_>, rules: &FirewallRules) -> String {
         rules.ingress_restricted.keys().flat_map(|task| addresses_of(rules, *task)),
     );
     let floating_ports = floating_ports(rules);
-    let closed_links =
-        rules.instances.iter().filter(|(_, address)| rules.ingress_restricted.contains_key(address));
+    let closed_links = rules
+        .instances
+        .iter()
+        .filter(|(_, address)| rules.ingress_restricted.contains_key(address));
     let closed_links = closed_links.map(|(instance, _)| format!("\"{}\"", host_end_name(instance)));
     let closed_links = set("closed_links", "ifname", closed_links);
     let admitted = admitted(&rules.ingress_restricted);
@@ -248,10 +252,14 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     let nodes = set("nodes", "ipv4_addr", rules.nodes.keys());
     let gateways = set("gateways", "ipv4_addr", rules.nodes.values());
     let closed = set("closed", "ipv4_addr", rules.ingress_restricted.keys());
-    let sealed =
-        set("sealed", "ipv4_addr", rules.egress_denied.iter().flat_map(|task| addresses_of(rules, *task)));
+    let sealed = set(
+        "sealed",
+        "ipv4_addr",
+        rules.egress_denied.iter().flat_map(|task| addresses_of(rules, *task)),
+    );
     let floating = floating_chain(node, rules);
-    let ports = rules.published.keys().map(|(transport, port)| format!("{} . {port}", transport.name()));
+    let ports =
+        rules.published.keys().map(|(transport, port)| format!("{} . {port}", transport.name()));
     let published = set("published", "inet_proto . inet_service", ports);
     let schedulers = rules.schedulers.iter().filter(|one| one.is_ipv4());
     let schedulers = schedulers.map(|one| format!("{} . {}", one.ip(), one.port()));
@@ -265,8 +273,8 @@ fn filter(node: &Node<'_>, rules: &FirewallRules) -> String {
     } else {
         String::new()
     };
-    // The kernel limits a dynamic set to 65,535 elements. With an explicit `size`, it would allocate all buckets
-    // at once and scan them every second.
+    // The kernel limits a dynamic set to 65,535 elements. With an explicit `size`, it would
+    // allocate all buckets at once and scan them every second.
     format!(
         r#"
 table ip dray {{
@@ -306,8 +314,8 @@ table ip dray {{
     )
 }
 
-/// Renders the chain for packets to floating IPs, and its sets. `detours` remembers those that clients still send to a
-/// node that doesn't have the task.
+/// Renders the chain for packets to floating IPs, and its sets. `detours` remembers those that
+/// clients still send to a node that doesn't have the task.
 fn floating_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     let range = node.spec.overlay.trunc();
     let ports = floating_ports(rules);
@@ -424,14 +432,17 @@ fn forward_chain(node: &Node<'_>, rules: &FirewallRules) -> String {
     )
 }
 
-/// Renders the nftables chains for NAT and for marking packets that are routed through another node.
+/// Renders the nftables chains for NAT and for marking packets that are routed through another
+/// node.
 fn nat(node: &Node<'_>, rules: &FirewallRules) -> String {
     let range = node.spec.overlay.trunc();
     let resolver = node.spec.resolver;
     // A UDP reply to the client's real address would come from the floating IP.
-    let is_floating = |task: &&Ipv4Addr| rules.floating.values().any(|floating| floating.task == **task);
+    let is_floating =
+        |task: &&Ipv4Addr| rules.floating.values().any(|floating| floating.task == **task);
     let here = set("here", "ipv4_addr", rules.local_tasks.iter().filter(|task| !is_floating(task)));
-    let dnat_rules: String = rules.published.iter().map(|(from, to)| dnat_rule(*from, to)).collect();
+    let dnat_rules: String =
+        rules.published.iter().map(|(from, to)| dnat_rule(*from, to)).collect();
     format!(
         r#"
 table ip dray {{
@@ -501,8 +512,10 @@ fn dnat_rule((transport, port): (Transport, u16), published: &PublishedPort) -> 
             } else {
                 format!("numgen random mod {count}")
             };
-            let numbered =
-                backends.iter().enumerate().map(|(number, to)| format!("{number} : {to} . {inner}"));
+            let numbered = backends
+                .iter()
+                .enumerate()
+                .map(|(number, to)| format!("{number} : {to} . {inner}"));
             format!("{by} map {{ {} }}", numbered.collect::<Vec<_>>().join(", "))
         }
     };

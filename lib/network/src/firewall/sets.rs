@@ -6,12 +6,13 @@ use std::net::Ipv4Addr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 use netlink_packet_netfilter::nftables::{
-    DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList, SetElementMessage,
-    TableAttribute, TableMessage,
+    DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList,
+    SetElementMessage, TableAttribute, TableMessage,
 };
 use netlink_packet_netfilter::none::ControlMessage;
 use netlink_packet_netfilter::{
-    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily, NetfilterSubsystem,
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+    NetfilterSubsystem,
 };
 
 use crate::address::{Mac, host_end_name};
@@ -56,7 +57,8 @@ pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
     let mut addresses = Vec::new();
 
     let listed = NetfilterSocket::open()?.dump(request, |reply| {
-        let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(part)) = reply.inner else {
+        let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(part)) = reply.inner
+        else {
             return;
         };
         for attribute in part.attributes {
@@ -74,7 +76,9 @@ pub(crate) fn list_addresses(set: &str) -> io::Result<Vec<Ipv4Addr>> {
 fn address_of(element: &ListAttribute<SetElementAttribute>) -> Option<Ipv4Addr> {
     let ListAttribute::Element(attributes) = element else { return None };
     attributes.iter().find_map(|attribute| match attribute {
-        SetElementAttribute::Key(DataAttribute::Value(key)) => Some(Ipv4Addr::from(*key.first_chunk::<4>()?)),
+        SetElementAttribute::Key(DataAttribute::Value(key)) => {
+            Some(Ipv4Addr::from(*key.first_chunk::<4>()?))
+        }
         _ => None,
     })
 }

@@ -8,14 +8,15 @@
 //!   address = backends[address, generation, index]
 //! ```
 //!
-//! The IPv6 programs handle sockets that use IPv4-mapped addresses (`::ffff:10.89.0.5`), as Java's do.
+//! The IPv6 programs handle sockets that use IPv4-mapped addresses (`::ffff:10.89.0.5`), as Java's
+//! do.
 
 use std::net::Ipv4Addr;
 
+use dray_linux::bpf::Map;
 use ipnet::Ipv4Net;
 
 use super::{Maps, raw_address};
-use dray_linux::bpf::Map;
 
 /// Address of Docker's embedded DNS resolver, which many configuration files hard-code.
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -56,8 +57,8 @@ impl Hook {
     }
 }
 
-// Opcodes of `struct bpf_insn` (Documentation/bpf/standardization/instruction-set.rst). Those ending in 32
-// operate on the lower halves of registers.
+// Opcodes of `struct bpf_insn` (Documentation/bpf/standardization/instruction-set.rst). Those
+// ending in 32 operate on the lower halves of registers.
 const LOAD: u8 = 0x61;
 const STORE: u8 = 0x63;
 const STORE_64: u8 = 0x7b;
@@ -120,7 +121,8 @@ impl Assembler {
         self.add(code, register, 0, 0, value);
     }
 
-    /// Emits BPF code that loads a map into register 1 and the address of a stack slot into register 2.
+    /// Emits BPF code that loads a map into register 1 and the address of a stack slot into
+    /// register 2.
     fn load_map_args(&mut self, map: &Map, stack_offset: i16) {
         let fd = i32::try_from(map.raw_fd()).unwrap_or(-1);
         self.add(LOAD_MAP, 1, 1, 0, fd);
@@ -154,7 +156,9 @@ impl ProgramGenerator<'_> {
         program.add(MOVE, 6, 1, 0, 0);
         let address = if hook.is_ipv6() { ADDRESS_6[3] } else { ADDRESS_4 };
         if hook.is_ipv6() {
-            for (at, wanted) in ADDRESS_6.into_iter().zip([0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])]) {
+            for (at, wanted) in
+                ADDRESS_6.into_iter().zip([0, 0, u32::from_ne_bytes([0, 0, 0xff, 0xff])])
+            {
                 program.add(LOAD, 1, 6, at, 0);
                 program.exit_if(IF_NOT_EQUAL_32, 1, wanted.cast_signed());
             }
@@ -170,8 +174,9 @@ impl ProgramGenerator<'_> {
         program.finish()
     }
 
-    /// Emits BPF code that replaces Docker's DNS resolver address with the node's. Some DNS clients check the
-    /// source of a response even on a connected socket, so the reverse translation is recorded for those too.
+    /// Emits BPF code that replaces Docker's DNS resolver address with the node's. Some DNS clients
+    /// check the source of a response even on a connected socket, so the reverse translation is
+    /// recorded for those too.
     fn redirect_dns(&self, program: &mut Assembler, address: i16) {
         let other_address = program.code.len();
         program.add(IF_NOT_EQUAL_32, 7, 0, 0, raw_address(DOCKER_RESOLVER).cast_signed());
@@ -200,8 +205,8 @@ impl ProgramGenerator<'_> {
         program.add(STORE, STACK, 7, BACKEND_KEY, 0);
         program.add(STORE, STACK, 1, BACKEND_KEY + 4, 0);
         program.add(LOAD, 1, 0, 8, 0);
-        // A container's first uid is derived from its task's address, so it identifies the client on any
-        // node.
+        // A container's first uid is derived from its task's address, so it identifies the client
+        // on any node.
         program.add(IF_EQUAL, 1, 0, 3, 0);
         program.add(CALL, 0, 0, 0, GET_CURRENT_UID_GID);
         program.add(SHIFT_RIGHT_32, 0, 0, 0, 16);
@@ -229,8 +234,8 @@ impl ProgramGenerator<'_> {
         }
     }
 
-    /// Emits BPF code that records a reverse NAT entry for this socket, from the backend address in register
-    /// 8 to the original destination at the stack offset [`SERVICE_KEY`].
+    /// Emits BPF code that records a reverse NAT entry for this socket, from the backend address in
+    /// register 8 to the original destination at the stack offset [`SERVICE_KEY`].
     fn record_reverse_nat(&self, program: &mut Assembler) {
         self.reverse_nat_key(program);
         program.load_map_args(&self.maps.reverse_nat, REVERSE_NAT_KEY);
@@ -240,7 +245,8 @@ impl ProgramGenerator<'_> {
         program.add(CALL, 0, 0, 0, MAP_UPDATE);
     }
 
-    /// Emits BPF code that rewrites the source of a reply to the address that the socket originally sent to.
+    /// Emits BPF code that rewrites the source of a reply to the address that the socket originally
+    /// sent to.
     fn apply_reverse_nat(&self, program: &mut Assembler, address: i16) {
         program.add(MOVE, 8, 7, 0, 0);
         self.reverse_nat_key(program);
@@ -251,8 +257,8 @@ impl ProgramGenerator<'_> {
         program.add(STORE, 6, 1, address, 0);
     }
 
-    /// Emits BPF code that builds the key of the reverse NAT map on the stack: socket cookie, task address
-    /// (register 8) and port.
+    /// Emits BPF code that builds the key of the reverse NAT map on the stack: socket cookie, task
+    /// address (register 8) and port.
     fn reverse_nat_key(&self, program: &mut Assembler) {
         program.add(MOVE, 1, 6, 0, 0);
         program.add(CALL, 0, 0, 0, SOCKET_COOKIE);

@@ -23,12 +23,18 @@ fn accept(listener: &TcpListener) -> (TcpStream, SocketAddr) {
 }
 
 /// Moves a task's connection to another node, as a migration does.
-async fn migrate(lab: &Lab, stream: TcpStream, [from, to]: [usize; 2], epoch: u32) -> (Container, TcpStream) {
+async fn migrate(
+    lab: &Lab,
+    stream: TcpStream,
+    [from, to]: [usize; 2],
+    epoch: u32,
+) -> (Container, TcpStream) {
     let old = &lab.nodes[from];
     let new = &lab.nodes[to];
     old.block_ingress(&format!("t-0@{epoch}")).await.unwrap();
     let own = v4(stream.local_addr().unwrap());
-    let flows: Vec<_> = old.flows(TASK, None).unwrap().into_iter().filter(|flow| flow.task == own).collect();
+    let flows: Vec<_> =
+        old.flows(TASK, None).unwrap().into_iter().filter(|flow| flow.task == own).collect();
     assert_eq!(flows.len(), 1, "{flows:?}");
     let connection = dump_connection(stream);
     old.delete_veth(&format!("t-0@{epoch}")).await.unwrap();
@@ -95,8 +101,8 @@ async fn published_port_works_on_every_node() {
     assert_eq!(from.ip(), OUTSIDE, "the task should see the client's real address");
     assert_delivers(near, &mut far, b"direct");
     drop(passed_on);
-    // The task migrates away from the node that the client connected to, and the connection continues through
-    // that node.
+    // The task migrates away from the node that the client connected to, and the connection
+    // continues through that node.
     std::thread::sleep(Duration::from_millis(20));
     let mut far = migrate(&lab, far, [0, 1], 1).await;
     assert_delivers(near, &mut far.1, b"after");
@@ -111,7 +117,9 @@ async fn handshake_during_migration_succeeds() {
     let to = SocketAddrV4::new(TASK, 80);
     let apply_rules = |node: usize, containers: &[&Container]| {
         let published = [((Transport::Tcp, 80), published(&[TASK], 80))].into();
-        lab.nodes[node].apply_firewall(&FirewallRules { published, ..rules(&lab, containers) }).unwrap();
+        lab.nodes[node]
+            .apply_firewall(&FirewallRules { published, ..rules(&lab, containers) })
+            .unwrap();
     };
     apply_rules(0, &[&old]);
     apply_rules(1, &[]);

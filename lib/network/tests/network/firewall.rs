@@ -32,8 +32,8 @@ fn connects(from: &Container, to: impl Into<SocketAddr>) -> Result<(), ErrorKind
     from.namespace.run(connect).unwrap().map_err(|error| error.kind())
 }
 
-/// Sets up two nodes: the victim and the attacker run on the first, and a legitimate peer of the victim on
-/// the second.
+/// Sets up two nodes: the victim and the attacker run on the first, and a legitimate peer of the
+/// victim on the second.
 async fn setup() -> (Lab, [Container; 3]) {
     let lab = Lab::new(2).await;
     let victim = lab.container(0, "v-0@1", VICTIM).await;
@@ -47,8 +47,8 @@ async fn setup() -> (Lab, [Container; 3]) {
 async fn tunnel_accepts_only_nodes() {
     let (lab, [victim, attacker, friend]) = setup().await;
     let port = spec(0).port;
-    // Inject from a task to each address of its own node, from a task to another node's overlay address, and
-    // from an external host.
+    // Inject from a task to each address of its own node, from a task to another node's overlay
+    // address, and from an external host.
     let ways = [
         (&attacker.namespace, spec(0).overlay.addr()),
         (&attacker.namespace, spec(0).resolver),
@@ -59,21 +59,32 @@ async fn tunnel_accepts_only_nodes() {
     let injects = |(from, to): (&NetNs, Ipv4Addr)| {
         arrives(&victim.namespace, &injected(), || {
             let datagram = [&VXLAN_HEADER[..], &injected()].concat();
-            from.run(|| UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&datagram, (to, port)).unwrap())
-                .unwrap();
+            from.run(|| {
+                UdpSocket::bind("0.0.0.0:0").unwrap().send_to(&datagram, (to, port)).unwrap()
+            })
+            .unwrap();
         })
     };
     assert!(ways.into_iter().all(injects), "control: all frames must arrive without the firewall");
     for allow_node_access in [false, true] {
         lab.nodes[0]
-            .apply_firewall(&FirewallRules { allow_node_access, ..rules(&lab, &[&victim, &attacker]) })
+            .apply_firewall(&FirewallRules {
+                allow_node_access,
+                ..rules(&lab, &[&victim, &attacker])
+            })
             .unwrap();
-        lab.nodes[1].apply_firewall(&FirewallRules { allow_node_access, ..rules(&lab, &[&friend]) }).unwrap();
+        lab.nodes[1]
+            .apply_firewall(&FirewallRules { allow_node_access, ..rules(&lab, &[&friend]) })
+            .unwrap();
         assert!(!ways.into_iter().any(injects));
     }
     // Legitimate traffic between nodes still arrives.
     let (listener, address) = victim.listen();
-    assert_delivers(&mut friend.connect(address).unwrap(), &mut listener.accept().unwrap().0, b"hello");
+    assert_delivers(
+        &mut friend.connect(address).unwrap(),
+        &mut listener.accept().unwrap().0,
+        b"hello",
+    );
 }
 
 #[tokio::test]
@@ -81,17 +92,21 @@ async fn spoofed_frames_are_dropped() {
     let (lab, [victim, attacker, friend]) = setup().await;
     let own = Mac::of(ATTACKER).0;
     let other = Mac::of(PEER).0;
-    let frame =
-        |from: [u8; 6], kind: [u8; 2], rest: &[u8]| [&Mac::of(VICTIM).0[..], &from, &kind, rest].concat();
+    let frame = |from: [u8; 6], kind: [u8; 2], rest: &[u8]| {
+        [&Mac::of(VICTIM).0[..], &from, &kind, rest].concat()
+    };
     let arp = |mac: [u8; 6], ip: Ipv4Addr| {
-        [&[0, 1, 8, 0, 6, 4, 0, 2][..], &mac, &ip.octets(), &Mac::of(VICTIM).0, &VICTIM.octets()].concat()
+        [&[0, 1, 8, 0, 6, 4, 0, 2][..], &mac, &ip.octets(), &Mac::of(VICTIM).0, &VICTIM.octets()]
+            .concat()
     };
     let ip = |from: Ipv4Addr| {
-        [&[0x45, 0, 0, 20, 0, 0, 0, 0, 64, 253, 0, 0][..], &from.octets(), &VICTIM.octets()].concat()
+        [&[0x45, 0, 0, 20, 0, 0, 0, 0, 64, 253, 0, 0][..], &from.octets(), &VICTIM.octets()]
+            .concat()
     };
     // An empty IPv6 packet to the all-nodes multicast address.
     let v6 =
-        [&[0x60, 0, 0, 0, 0, 0, 59, 255, 0xfe, 0x80][..], &[0; 13], &[9, 0xff, 2], &[0; 13], &[1]].concat();
+        [&[0x60, 0, 0, 0, 0, 0, 59, 255, 0xfe, 0x80][..], &[0; 13], &[9, 0xff, 2], &[0; 13], &[1]]
+            .concat();
     let forged = [
         ("spoofed source MAC", frame(other, [8, 0], &ip(ATTACKER))),
         ("spoofed source IP", frame(own, [8, 0], &ip(PEER))),
@@ -100,7 +115,8 @@ async fn spoofed_frames_are_dropped() {
         ("IPv6, such as router advertisements", frame(own, [0x86, 0xdd], &v6)),
         ("any other protocol", frame(own, EXPERIMENTAL_ETHERTYPE, &[7; 46])),
     ];
-    let gets = |frame: &[u8]| arrives(&victim.namespace, frame, || send_frame(&attacker.namespace, frame));
+    let gets =
+        |frame: &[u8]| arrives(&victim.namespace, frame, || send_frame(&attacker.namespace, frame));
     for (what, frame) in &forged {
         assert!(gets(frame), "{what}: control: the frame must arrive without the firewall");
     }
@@ -108,7 +124,9 @@ async fn spoofed_frames_are_dropped() {
     for (what, frame) in &forged {
         assert!(!gets(frame), "{what}");
     }
-    assert!(gets(&frame(own, [8, 0], &ip(ATTACKER))) && gets(&frame(own, [8, 6], &arp(own, ATTACKER))));
+    assert!(
+        gets(&frame(own, [8, 0], &ip(ATTACKER))) && gets(&frame(own, [8, 6], &arp(own, ATTACKER)))
+    );
     drop(friend);
 }
 
@@ -116,7 +134,10 @@ async fn spoofed_frames_are_dropped() {
 async fn tasks_reach_only_dns_on_nodes() {
     let (lab, [victim, attacker, friend]) = setup().await;
     let listen = |node: usize, address: Ipv4Addr, port| {
-        lab.nodes[node].namespace().run(move || TcpListener::bind((address, port)).unwrap()).unwrap()
+        lab.nodes[node]
+            .namespace()
+            .run(move || TcpListener::bind((address, port)).unwrap())
+            .unwrap()
     };
     let resolver = spec(0).resolver;
     let _listening = [
@@ -128,7 +149,8 @@ async fn tasks_reach_only_dns_on_nodes() {
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
     lab.nodes[1].apply_firewall(&rules(&lab, &[&friend])).unwrap();
     assert_eq!(connects(&attacker, (resolver, 53)), Ok(()));
-    for (address, port) in [(underlay(0), 7100), (spec(0).overlay.addr(), 22), (underlay(1), 7100)] {
+    for (address, port) in [(underlay(0), 7100), (spec(0).overlay.addr(), 22), (underlay(1), 7100)]
+    {
         assert_eq!(
             connects(&attacker, (address, port)),
             Err(ErrorKind::ConnectionRefused),
@@ -136,14 +158,22 @@ async fn tasks_reach_only_dns_on_nodes() {
         );
     }
     lab.nodes[0]
-        .apply_firewall(&FirewallRules { allow_node_access: true, ..rules(&lab, &[&victim, &attacker]) })
+        .apply_firewall(&FirewallRules {
+            allow_node_access: true,
+            ..rules(&lab, &[&victim, &attacker])
+        })
         .unwrap();
     for node in [0, 1] {
-        assert_eq!(connects(&attacker, (underlay(node), 7100)), Ok(()), "node {node} should be reachable");
+        assert_eq!(
+            connects(&attacker, (underlay(node), 7100)),
+            Ok(()),
+            "node {node} should be reachable"
+        );
     }
     // The node itself can still reach its tasks.
     let (listener, address) = victim.listen();
-    let mut near = lab.nodes[0].namespace().run(move || TcpStream::connect(address).unwrap()).unwrap();
+    let mut near =
+        lab.nodes[0].namespace().run(move || TcpStream::connect(address).unwrap()).unwrap();
     assert_delivers(&mut near, &mut listener.accept().unwrap().0, b"hello");
 }
 
@@ -155,20 +185,34 @@ async fn ingress_policy_admits_only_listed_clients() {
         .apply_firewall(&FirewallRules { ingress_restricted, ..rules(&lab, &[&victim, &attacker]) })
         .unwrap();
     let (listener, address) = victim.listen();
-    assert_delivers(&mut friend.connect(address).unwrap(), &mut listener.accept().unwrap().0, b"hello");
+    assert_delivers(
+        &mut friend.connect(address).unwrap(),
+        &mut listener.accept().unwrap().0,
+        b"hello",
+    );
     assert_eq!(connects(&attacker, address), Err(ErrorKind::ConnectionRefused));
     // The restricted task can still connect to others.
     let (listener, address) = attacker.listen();
-    assert_delivers(&mut victim.connect(address).unwrap(), &mut listener.accept().unwrap().0, b"hello");
+    assert_delivers(
+        &mut victim.connect(address).unwrap(),
+        &mut listener.accept().unwrap().0,
+        b"hello",
+    );
 }
 
 #[tokio::test]
 async fn ingress_policy_drops_broadcasts() {
     let (lab, [victim, attacker, _friend]) = setup().await;
     let header = [0x45, 0, 0, 20, 0, 0, 0, 0, 64, 253, 0, 0];
-    let frame =
-        [&[0xff; 6][..], &Mac::of(ATTACKER).0, &[8, 0], &header, &ATTACKER.octets(), &[10, 88, 255, 255]]
-            .concat();
+    let frame = [
+        &[0xff; 6][..],
+        &Mac::of(ATTACKER).0,
+        &[8, 0],
+        &header,
+        &ATTACKER.octets(),
+        &[10, 88, 255, 255],
+    ]
+    .concat();
     let gets = || arrives(&victim.namespace, &frame, || send_frame(&attacker.namespace, &frame));
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
     assert!(gets(), "control: the broadcast must reach an unrestricted task");
@@ -183,11 +227,15 @@ async fn ingress_policy_drops_broadcasts() {
 async fn fragments_cannot_bypass_ingress_policy() {
     let (lab, [victim, attacker, _friend]) = setup().await;
     let ingress_restricted = [(VICTIM, [PEER].into())].into();
-    let ingress_restricted = FirewallRules { ingress_restricted, ..rules(&lab, &[&victim, &attacker]) };
+    let ingress_restricted =
+        FirewallRules { ingress_restricted, ..rules(&lab, &[&victim, &attacker]) };
     // The first fragment holds the TCP ports, the second the flags.
     let piece = |place: [u8; 2], rest: &[u8]| {
-        let header =
-            [&[0x45, 0, 0, 20 + u8::try_from(rest.len()).unwrap(), 0, 1][..], &place, &[64, 6, 0, 0]];
+        let header = [
+            &[0x45, 0, 0, 20 + u8::try_from(rest.len()).unwrap(), 0, 1][..],
+            &place,
+            &[64, 6, 0, 0],
+        ];
         let macs = [Mac::of(VICTIM).0, Mac::of(ATTACKER).0].concat();
         [&macs, &[8, 0][..], &header.concat(), &ATTACKER.octets(), &VICTIM.octets(), rest].concat()
     };
@@ -195,14 +243,19 @@ async fn fragments_cannot_bypass_ingress_policy() {
         piece([0x20, 0], &[4, 0, 0, 80, 0, 0, 0, 1]),
         piece([0, 1], &[0, 0, 0, 0, 0x50, 2, 16, 0, 0, 0, 0, 0]),
     ];
-    let gets = |frame: &[u8]| arrives(&victim.namespace, frame, || send_frame(&attacker.namespace, frame));
+    let gets =
+        |frame: &[u8]| arrives(&victim.namespace, frame, || send_frame(&attacker.namespace, frame));
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
-    assert!(pieces.iter().all(|piece| gets(piece)), "control: the fragments must reach an unrestricted task");
+    assert!(
+        pieces.iter().all(|piece| gets(piece)),
+        "control: the fragments must reach an unrestricted task"
+    );
     lab.nodes[0].apply_firewall(&ingress_restricted).unwrap();
     assert!(!pieces.iter().any(|piece| gets(piece)));
     // Fragmented UDP replies still reach a restricted task, whatever their payload.
     let bind = |address| move || UdpSocket::bind((address, 40_000)).unwrap();
-    let [receiver, sender] = [&victim, &attacker].map(|one| one.namespace.run(bind(one.address)).unwrap());
+    let [receiver, sender] =
+        [&victim, &attacker].map(|one| one.namespace.run(bind(one.address)).unwrap());
     receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     sender.send_to(&[0; 5000], (VICTIM, 40_000)).unwrap();
     assert_eq!(receiver.recv(&mut [0; 9000]).unwrap(), 5000);
@@ -249,8 +302,12 @@ async fn dns_is_unreachable_from_outside() {
         lab.outside.run(connect).unwrap()
     };
     let way = format!("route add {resolver}/32 via {}", underlay(0)).replace(":53", "");
-    let routed = lab.outside.run(|| Command::new("ip").args(way.split(' ')).status().unwrap()).unwrap();
-    assert!(routed.success() && connects(), "control: the resolver must be reachable without the firewall");
+    let routed =
+        lab.outside.run(|| Command::new("ip").args(way.split(' ')).status().unwrap()).unwrap();
+    assert!(
+        routed.success() && connects(),
+        "control: the resolver must be reachable without the firewall"
+    );
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim, &attacker])).unwrap();
     assert!(!connects());
 }
@@ -272,17 +329,23 @@ async fn egress_policy_blocks_external_connections() {
 async fn service_ip_without_a_backend_refuses_at_once() {
     let (lab, [victim, ..]) = setup().await;
     lab.nodes[0].apply_firewall(&rules(&lab, &[&victim])).unwrap();
-    assert_eq!(connects(&victim, (Ipv4Addr::new(10, 89, 0, 5), 80)), Err(ErrorKind::ConnectionRefused));
+    assert_eq!(
+        connects(&victim, (Ipv4Addr::new(10, 89, 0, 5), 80)),
+        Err(ErrorKind::ConnectionRefused)
+    );
 }
 
 #[tokio::test]
 async fn schedulers_are_closed_unless_nodes_are_open() {
     let (lab, [victim, attacker, _friend]) = setup().await;
-    let _listening =
-        [80, 7000].map(|port| lab.outside.run(|| TcpListener::bind((OUTSIDE, port)).unwrap()).unwrap());
-    for (allow_node_access, expected) in [(false, Err(ErrorKind::ConnectionRefused)), (true, Ok(()))] {
+    let _listening = [80, 7000]
+        .map(|port| lab.outside.run(|| TcpListener::bind((OUTSIDE, port)).unwrap()).unwrap());
+    for (allow_node_access, expected) in
+        [(false, Err(ErrorKind::ConnectionRefused)), (true, Ok(()))]
+    {
         let schedulers = [(OUTSIDE, 7000).into()].into();
-        let rules = FirewallRules { schedulers, allow_node_access, ..rules(&lab, &[&victim, &attacker]) };
+        let rules =
+            FirewallRules { schedulers, allow_node_access, ..rules(&lab, &[&victim, &attacker]) };
         lab.nodes[0].apply_firewall(&rules).unwrap();
         assert_eq!([80, 7000].map(|port| connects(&attacker, (OUTSIDE, port))), [Ok(()), expected]);
     }
@@ -294,14 +357,22 @@ async fn metadata_service_is_closed_unless_allowed() {
 
     let (lab, [task, ..]) = setup().await;
     let ip = |netns: &NetNs, args: String| {
-        assert!(netns.run(|| Command::new("ip").args(args.split(' ')).status()).unwrap().unwrap().success());
+        assert!(
+            netns
+                .run(|| Command::new("ip").args(args.split(' ')).status())
+                .unwrap()
+                .unwrap()
+                .success()
+        );
     };
     ip(&lab.outside, format!("address add {METADATA} dev lo"));
     ip(lab.nodes[0].namespace(), format!("route add {METADATA} via {OUTSIDE}"));
     let _listening = lab.outside.run(|| TcpListener::bind((METADATA, 80)).unwrap()).unwrap();
 
     for (allow_metadata, expected) in [(false, Err(ErrorKind::ConnectionRefused)), (true, Ok(()))] {
-        lab.nodes[0].apply_firewall(&FirewallRules { allow_metadata, ..rules(&lab, &[&task]) }).unwrap();
+        lab.nodes[0]
+            .apply_firewall(&FirewallRules { allow_metadata, ..rules(&lab, &[&task]) })
+            .unwrap();
         assert_eq!(connects(&task, (METADATA, 80)), expected);
     }
 }
@@ -328,7 +399,8 @@ async fn new_instance_needs_no_reload() {
     let (lab, [old, new, _]) = setup().await;
     let node = &lab.nodes[0];
     let nft = |command: &str| {
-        let output = node.namespace().run(|| Command::new("nft").arg(command).output().unwrap()).unwrap();
+        let output =
+            node.namespace().run(|| Command::new("nft").arg(command).output().unwrap()).unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
     let _listening = lab.outside.run(|| TcpListener::bind((OUTSIDE, 80)).unwrap()).unwrap();

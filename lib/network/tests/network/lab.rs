@@ -1,5 +1,5 @@
-//! A test cluster whose nodes, containers and switch are network namespaces. All are anonymous, so they
-//! disappear with the test process however it exits.
+//! A test cluster whose nodes, containers and switch are network namespaces. All are anonymous, so
+//! they disappear with the test process however it exits.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -49,12 +49,13 @@ impl Lab {
         lab
     }
 
-    /// Programs every node with these pairs of task address and node index, and removes the entries of all
-    /// other tasks.
+    /// Programs every node with these pairs of task address and node index, and removes the entries
+    /// of all other tasks.
     pub(crate) async fn forward(&self, tasks: &[(Ipv4Addr, u8)]) {
         for node in &self.nodes {
             let wanted = self.remote_endpoints(node, tasks);
-            for address in node.endpoints().await.into_keys().filter(|address| !wanted.contains_key(address))
+            for address in
+                node.endpoints().await.into_keys().filter(|address| !wanted.contains_key(address))
             {
                 node.remove_endpoint(address).await.unwrap();
             }
@@ -70,7 +71,8 @@ impl Lab {
         node: &NodeNetwork,
         tasks: &[(Ipv4Addr, u8)],
     ) -> BTreeMap<Ipv4Addr, Ipv4Addr> {
-        let nodes = self.nodes.iter().map(|node| (node.spec().overlay.addr(), node.spec().underlay));
+        let nodes =
+            self.nodes.iter().map(|node| (node.spec().overlay.addr(), node.spec().underlay));
         let tasks = tasks.iter().map(|&(task, node)| (task, underlay(node)));
         nodes.chain(tasks).filter(|(_, at)| *at != node.spec().underlay).collect()
     }
@@ -89,7 +91,12 @@ impl Lab {
     }
 
     /// Creates a container whose traffic is unblocked.
-    pub(crate) async fn container(&self, node: usize, instance: &str, address: Ipv4Addr) -> Container {
+    pub(crate) async fn container(
+        &self,
+        node: usize,
+        instance: &str,
+        address: Ipv4Addr,
+    ) -> Container {
         let container = self.blocked_container(node, instance, address).await;
         self.nodes[node].unblock_ingress(instance, address).await.unwrap();
         container
@@ -101,7 +108,11 @@ pub(crate) fn rules(lab: &Lab, containers: &[&Container]) -> FirewallRules {
     FirewallRules {
         local_tasks: containers.iter().map(|container| container.address).collect(),
         instances: containers.iter().map(|one| (one.instance.clone(), one.address)).collect(),
-        nodes: lab.nodes.iter().map(|node| (node.spec().underlay, node.spec().overlay.addr())).collect(),
+        nodes: lab
+            .nodes
+            .iter()
+            .map(|node| (node.spec().underlay, node.spec().overlay.addr()))
+            .collect(),
         ..FirewallRules::default()
     }
 }
@@ -114,15 +125,18 @@ impl Container {
     /// Listens on an ephemeral port inside the container.
     pub(crate) fn listen(&self) -> (TcpListener, SocketAddr) {
         let address = self.address;
-        let listener = self.namespace.run(move || TcpListener::bind((address, 0)).unwrap()).unwrap();
+        let listener =
+            self.namespace.run(move || TcpListener::bind((address, 0)).unwrap()).unwrap();
         let local = listener.local_addr().unwrap();
         (listener, local)
     }
 
     /// Opens a TCP connection from inside the container.
     pub(crate) fn connect(&self, to: SocketAddr) -> std::io::Result<TcpStream> {
-        let stream =
-            self.namespace.run(move || TcpStream::connect_timeout(&to, Duration::from_secs(5))).unwrap()?;
+        let stream = self
+            .namespace
+            .run(move || TcpStream::connect_timeout(&to, Duration::from_secs(5)))
+            .unwrap()?;
         stream.set_read_timeout(Some(Duration::from_secs(10)))?;
         stream.set_nodelay(true)?;
         Ok(stream)

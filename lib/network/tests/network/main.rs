@@ -1,5 +1,5 @@
-//! Integration tests of the container network on the real kernel, with network namespaces as nodes. Requires
-//! root.
+//! Integration tests of the container network on the real kernel, with network namespaces as nodes.
+//! Requires root.
 
 #![expect(clippy::unwrap_used, reason = "tests panic on unexpected errors")]
 
@@ -48,8 +48,10 @@ async fn supports_netns_owned_by_user_namespace() {
     let lab = Lab::new(1).await;
     let mut process = sys::start_in_user_namespace();
     let namespace = NetNs::open(format!("/proc/{}/ns/net", process.id()).as_ref()).unwrap();
-    let connected = lab.nodes[0]
-        .ensure_veth(&VethSpec { instance: "u-0@1", address: SERVER, floating_ip: None }, &namespace);
+    let connected = lab.nodes[0].ensure_veth(
+        &VethSpec { instance: "u-0@1", address: SERVER, floating_ip: None },
+        &namespace,
+    );
     connected.await.unwrap();
     lab.nodes[0].unblock_ingress("u-0@1", SERVER).await.unwrap();
     let server = Container { namespace, instance: "u-0@1".to_owned(), address: SERVER };
@@ -73,7 +75,8 @@ async fn switch_port_disconnects_and_reconnects() {
     }
     let refused = || {
         let target = ([10, 77, 0, 2], 9).into();
-        let connect = || TcpStream::connect_timeout(&target, Duration::from_millis(100)).unwrap_err();
+        let connect =
+            || TcpStream::connect_timeout(&target, Duration::from_millis(100)).unwrap_err();
         machines[0].1.run(connect).unwrap().kind() == ErrorKind::ConnectionRefused
     };
     assert!(refused());
@@ -89,16 +92,20 @@ async fn setup_is_idempotent() {
     let container = lab.container(0, "s-0@1", SERVER).await;
     let tasks = [(SERVER, 0)];
     lab.forward(&tasks).await;
-    let links = || async { Netlink::open_in(lab.nodes[0].namespace()).unwrap().list().await.unwrap() };
+    let links =
+        || async { Netlink::open_in(lab.nodes[0].namespace()).unwrap().list().await.unwrap() };
     let before = links().await;
-    let again = NodeNetwork::ensure_in(lab.nodes[0].namespace().try_clone().unwrap(), spec(0)).await.unwrap();
+    let again = NodeNetwork::ensure_in(lab.nodes[0].namespace().try_clone().unwrap(), spec(0))
+        .await
+        .unwrap();
     again.ensure_veth(&container.spec(), &container.namespace).await.unwrap();
     assert_eq!(again.endpoints().await, lab.remote_endpoints(&again, &tasks));
     assert_eq!(links().await, before);
     assert_eq!(is_blocked(&again, "s-0@1").await, Some(false));
 }
 
-/// The global TCP hash table is much larger, and the time to list connections grows with the table's size.
+/// The global TCP hash table is much larger, and the time to list connections grows with the
+/// table's size.
 #[tokio::test]
 async fn container_has_own_tcp_hash_table() {
     let lab = Lab::new(1).await;
@@ -119,12 +126,15 @@ async fn blocked_container_drops_traffic() {
     lab.nodes[0].block_ingress(&server.instance).await.unwrap();
     lab.nodes[0].block_ingress(&server.instance).await.unwrap();
     assert_eq!(is_blocked(&lab.nodes[0], &server.instance).await, Some(true));
-    let unanswered = client
-        .namespace
-        .run(|| TcpStream::connect_timeout(&(SERVER, 9).into(), Duration::from_millis(300)).unwrap_err());
+    let unanswered = client.namespace.run(|| {
+        TcpStream::connect_timeout(&(SERVER, 9).into(), Duration::from_millis(300)).unwrap_err()
+    });
     assert_eq!(unanswered.unwrap().kind(), ErrorKind::TimedOut);
     lab.nodes[0].unblock_ingress(&server.instance, SERVER).await.unwrap();
-    assert_eq!(client.connect((SERVER, 9).into()).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    assert_eq!(
+        client.connect((SERVER, 9).into()).unwrap_err().kind(),
+        ErrorKind::ConnectionRefused
+    );
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! Tests in which an address migrates between two nodes while a client on a third is connected to it.
+//! Tests in which an address migrates between two nodes while a client on a third is connected to
+//! it.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -13,7 +14,8 @@ use crate::sys;
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
 
-/// Simulated freeze time: long enough for the kernel to send a reset and for the peer to retransmit.
+/// Simulated freeze time: long enough for the kernel to send a reset and for the peer to
+/// retransmit.
 const FREEZE: Duration = Duration::from_millis(300);
 
 struct Fixture {
@@ -34,7 +36,8 @@ async fn setup() -> Fixture {
     let (mut far, _) = listener.accept().unwrap();
     assert_delivers(&mut far, &mut near, b"hello");
     assert_delivers(&mut near, &mut far, b"before");
-    // The container's namespace stays until its veth pair goes; only the connection is taken out of it.
+    // The container's namespace stays until its veth pair goes; only the connection is taken out of
+    // it.
     Fixture { lab, client, near, far }
 }
 
@@ -48,12 +51,13 @@ async fn connection_survives_migration() {
     source.start_buffering_incoming(&hold).await.unwrap();
     source.block_ingress("s-0@1").await.unwrap();
     let connection = sys::dump_connection(far);
-    // More than one packet, so that the kernel passes GSO segments whose checksums are not filled in yet.
+    // More than one packet, so that the kernel passes GSO segments whose checksums are not filled
+    // in yet.
     let during = vec![7; 50_000];
     near.write_all(&during).unwrap();
 
-    // The target's namespace has the address but no sockets yet. It is blocked, so it receives nothing that
-    // it could reset.
+    // The target's namespace has the address but no sockets yet. It is blocked, so it receives
+    // nothing that it could reset.
     let moved = lab.blocked_container(1, "s-0@2", SERVER).await;
     assert_eq!(is_blocked(target, "s-0@2").await, Some(true));
     let outgoing = target.buffer_outgoing("s-0@2").await.unwrap();
@@ -151,7 +155,8 @@ async fn blocked_target_does_not_reset_peers() {
     let target = &lab.nodes[1];
     source.block_ingress("s-0@1").await.unwrap();
     let connection = sys::dump_connection(far);
-    // All nodes already forward to the target, nothing is buffered, and the target has no sockets yet.
+    // All nodes already forward to the target, nothing is buffered, and the target has no sockets
+    // yet.
     let moved = lab.blocked_container(1, "s-0@2", SERVER).await;
     lab.forward(&[(SERVER, 1), (CLIENT, 2)]).await;
     near.write_all(b"during").unwrap();

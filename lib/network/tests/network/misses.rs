@@ -19,8 +19,8 @@ const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 2);
 const ARP_RETRY_DELAY: Duration = Duration::from_secs(1);
 const TCP_RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 
-/// Stands in for the agent: resolves endpoint misses from a fixed table, and reports each miss on the
-/// returned channel.
+/// Stands in for the agent: resolves endpoint misses from a fixed table, and reports each miss on
+/// the returned channel.
 fn serve(
     node: &Arc<NodeNetwork>,
     endpoints: BTreeMap<Ipv4Addr, Ipv4Addr>,
@@ -86,7 +86,10 @@ async fn tunneled_frames_trigger_no_lookup() {
     lab.forward(&[(SERVER, 0), (CLIENT, 1)]).await;
     let mut questions = serve(&lab.nodes[0], BTreeMap::new());
     let unanswered = client.connect((SERVER, 9).into()).unwrap_err();
-    assert!(matches!(unanswered.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable), "{unanswered}");
+    assert!(
+        matches!(unanswered.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable),
+        "{unanswered}"
+    );
     let heard = timeout(Duration::from_millis(100), questions.recv()).await;
     assert!(heard.is_err(), "{heard:?}");
 }

@@ -9,8 +9,8 @@ use crate::lab::{Lab, underlay};
 const TASK: Ipv4Addr = Ipv4Addr::new(10, 88, 1, 1);
 const ROUNDS: usize = 21;
 
-/// Maximum median duration of a step: far above the measured times (under a millisecond), far below what a
-/// client would notice.
+/// Maximum median duration of a step: far above the measured times (under a millisecond), far below
+/// what a client would notice.
 const STEP_DURATION_MAX: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
@@ -41,13 +41,17 @@ async fn freeze_steps_are_fast() {
     let mut timings = StepTimings::default();
     for _ in 0..ROUNDS {
         timings.time("unblock ingress", node.unblock_ingress("s-0@1", TASK)).await.unwrap();
-        let hold = timings.time("prepare buffer", async { node.prepare_incoming(TASK) }).await.unwrap();
+        let hold =
+            timings.time("prepare buffer", async { node.prepare_incoming(TASK) }).await.unwrap();
         timings.time("start buffering", node.start_buffering_incoming(&hold)).await.unwrap();
         timings.time("block ingress", node.block_ingress("s-0@1")).await.unwrap();
         timings.time("release buffer", node.release_to_tunnel(hold)).await.unwrap();
         timings.time("announce", async { node.announce(TASK) }).await.unwrap();
         for target in [0, 1] {
-            timings.time("update endpoint", third.set_endpoint(TASK, underlay(target))).await.unwrap();
+            timings
+                .time("update endpoint", third.set_endpoint(TASK, underlay(target)))
+                .await
+                .unwrap();
         }
     }
     for (step, median) in timings.medians() {

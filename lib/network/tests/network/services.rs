@@ -13,8 +13,8 @@ const SHOP: Ipv4Addr = Ipv4Addr::new(10, 89, 0, 5);
 const TASKS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(127, 1, 0, 1), Ipv4Addr::new(127, 1, 0, 2), Ipv4Addr::new(127, 1, 0, 3)];
 
-/// A threaded cgroup that individual test threads can enter, removed on drop. It has to be a child of the
-/// process's own cgroup.
+/// A threaded cgroup that individual test threads can enter, removed on drop. It has to be a child
+/// of the process's own cgroup.
 struct TestCgroup(PathBuf);
 
 impl TestCgroup {
@@ -23,7 +23,8 @@ impl TestCgroup {
         let mut mounts = mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
         let mount = mounts.find(|mount| mount[2] == "cgroup2").expect("a cgroup2 mount");
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
-        let own = own.lines().find_map(|line| line.strip_prefix("0::/")).expect("a cgroup v2 entry");
+        let own =
+            own.lines().find_map(|line| line.strip_prefix("0::/")).expect("a cgroup v2 entry");
         let name = format!("dray-test-{name}-{}", std::process::id());
         let dir = PathBuf::from(mount[1]).join(own).join(name);
         fs::create_dir(&dir).unwrap();
@@ -62,12 +63,14 @@ fn connections_are_balanced_across_tasks() {
     let group = TestCgroup::new("tcp");
     let listeners = TASKS.map(|task| TcpListener::bind((task, 0)).unwrap());
     let port = listeners[0].local_addr().unwrap().port();
-    let listeners = [listeners[0].try_clone().unwrap(), TcpListener::bind((TASKS[1], port)).unwrap()];
+    let listeners =
+        [listeners[0].try_clone().unwrap(), TcpListener::bind((TASKS[1], port)).unwrap()];
     let mut services = ServiceTable::new().unwrap();
     services.replace(&[(SHOP, service(&TASKS[..2], false))].into()).unwrap();
     services.attach(&group.0, range(), RESOLVER).unwrap();
-    let connect =
-        |to: SocketAddr| group.run(move || TcpStream::connect(to).map(|stream| stream.peer_addr().unwrap()));
+    let connect = |to: SocketAddr| {
+        group.run(move || TcpStream::connect(to).map(|stream| stream.peer_addr().unwrap()))
+    };
     let reached = |count: usize, to: SocketAddr| {
         let peers: Vec<SocketAddr> = (0..count).map(|_| connect(to).unwrap()).collect();
         TASKS.map(|task| peers.iter().filter(|peer| peer.ip().to_canonical() == task).count())
@@ -108,7 +111,8 @@ fn udp_replies_come_from_service_ip() {
     for own in ["0.0.0.0:0", "[::]:0"] {
         let mapped = own.starts_with('[');
         let client = group.run(|| UdpSocket::bind(own).unwrap());
-        let to: SocketAddr = if mapped { (SHOP.to_ipv6_mapped(), port).into() } else { (SHOP, port).into() };
+        let to: SocketAddr =
+            if mapped { (SHOP.to_ipv6_mapped(), port).into() } else { (SHOP, port).into() };
         let mut heard = [0; 5];
         let from = group.run(|| {
             client.send_to(b"hello", to).unwrap();
@@ -150,7 +154,8 @@ fn docker_dns_address_redirects_to_resolver() {
 #[test]
 fn handles_many_services() {
     let mut services = ServiceTable::new().unwrap();
-    let address = |number: u16| Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 89, 0, 0)) + u32::from(number));
+    let address =
+        |number: u16| Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 89, 0, 0)) + u32::from(number));
     let mut wanted: std::collections::BTreeMap<_, _> =
         (1..=1000).map(|n| (address(n), service(&[SHOP; 10], false))).collect();
     let started = std::time::Instant::now();

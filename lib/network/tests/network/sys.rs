@@ -1,7 +1,11 @@
-//! Stand-ins for the container runtime and CRIU: a network namespace owned by a user namespace, and moving an
-//! established TCP connection between namespaces with `TCP_REPAIR` (<https://lwn.net/Articles/495304/>).
+//! Stand-ins for the container runtime and CRIU: a network namespace owned by a user namespace, and
+//! moving an established TCP connection between namespaces with `TCP_REPAIR`
+//! (<https://lwn.net/Articles/495304/>).
 
-#![expect(unsafe_code, reason = "TCP_REPAIR's socket options and unsharing in a child have no safe binding")]
+#![expect(
+    unsafe_code,
+    reason = "TCP_REPAIR's socket options and unsharing in a child have no safe binding"
+)]
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -47,7 +51,8 @@ pub(crate) struct Connection {
     window: [u32; 5],
 }
 
-/// Saves a connection's state and closes its socket in repair mode, so that the peer notices nothing.
+/// Saves a connection's state and closes its socket in repair mode, so that the peer notices
+/// nothing.
 pub(crate) fn dump_connection(stream: TcpStream) -> Connection {
     let fd = stream.as_raw_fd();
     set(fd, libc::TCP_REPAIR, &ON);
@@ -98,7 +103,9 @@ pub(crate) fn restore_connection(connection: &Connection) -> TcpStream {
 fn set<T>(fd: i32, option: i32, value: &T) {
     let length = libc::socklen_t::try_from(size_of::<T>()).unwrap();
     // SAFETY: `value` outlives the call, and the length passed is its size.
-    let done = unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, option, (&raw const *value).cast(), length) };
+    let done = unsafe {
+        libc::setsockopt(fd, libc::IPPROTO_TCP, option, (&raw const *value).cast(), length)
+    };
     assert_eq!(done, 0, "setsockopt {option}: {}", io::Error::last_os_error());
 }
 
@@ -120,13 +127,18 @@ fn packet_socket(container: &NetNs) -> OwnedFd {
         let every = libc::c_int::from(u16::try_from(libc::ETH_P_ALL).unwrap().to_be());
         // SAFETY: socket(2) takes no pointers; the descriptor is new.
         let fd = unsafe {
-            OwnedFd::from_raw_fd(libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, every))
+            OwnedFd::from_raw_fd(libc::socket(
+                libc::AF_PACKET,
+                libc::SOCK_RAW | libc::SOCK_CLOEXEC,
+                every,
+            ))
         };
         // SAFETY: the structure contains only integers, for which zero is valid.
         let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
         address.sll_family = u16::try_from(libc::AF_PACKET).unwrap();
         address.sll_protocol = u16::try_from(libc::ETH_P_ALL).unwrap().to_be();
-        address.sll_ifindex = i32::try_from(nix::net::if_::if_nametoindex("eth0").unwrap()).unwrap();
+        address.sll_ifindex =
+            i32::try_from(nix::net::if_::if_nametoindex("eth0").unwrap()).unwrap();
         let length = libc::socklen_t::try_from(size_of_val(&address)).unwrap();
         // SAFETY: `address` outlives the call, and the length passed is its size.
         assert_eq!(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) }, 0);

@@ -1,19 +1,24 @@
-use super::*;
-use crate::connect::ExpectedPeer;
-use crate::tls::{CertificateFiles, Connection, install_crypto};
-use dray_proto::internal::Renewal;
 use std::os::unix::fs::PermissionsExt;
+
+use dray_proto::internal::Renewal;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tokio_stream::StreamExt;
+
+use super::*;
+use crate::connect::ExpectedPeer;
+use crate::tls::{CertificateFiles, Connection, install_crypto};
 
 const HOUR_MS: u64 = 3_600_000;
 /// A time in 2030.
 const NOW_MS: u64 = 1_900_000_000_000;
 
 fn issue(key: &ClusterKey, uri: &str) -> Credentials {
-    let subject =
-        CertificateSubject { peer: uri.parse().unwrap(), addresses: Vec::new(), expires_ms: NOW_MS };
+    let subject = CertificateSubject {
+        peer: uri.parse().unwrap(),
+        addresses: Vec::new(),
+        expires_ms: NOW_MS,
+    };
     key.credentials(&subject).unwrap()
 }
 
@@ -22,15 +27,21 @@ fn trusting(key: &ClusterKey, time_ms: u64, revoked: &[&Credentials]) -> Renewal
     Renewal { certificate: String::new(), roots: key.root().into(), revoked_keys, time_ms }
 }
 
-/// Returns the server's end of a connection, and the client's channel, if both sides accept each other.
-async fn connect(client: &Credentials, server: &Credentials) -> Option<(Connection, impl Sized + use<>)> {
+/// Returns the server's end of a connection, and the client's channel, if both sides accept each
+/// other.
+async fn connect(
+    client: &Credentials,
+    server: &Credentials,
+) -> Option<(Connection, impl Sized + use<>)> {
     install_crypto();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let expected = ExpectedPeer::Exactly(server.certificate().unwrap().peer);
     let channel = client.channel_to(&listener.local_addr().unwrap().to_string(), expected).unwrap();
     let mut raft = dray_proto::internal::raft_service_client::RaftServiceClient::new(channel);
     let mut call =
-        tokio::spawn(async move { raft.submit(dray_proto::internal::SubmitRequest::default()).await });
+        tokio::spawn(
+            async move { raft.submit(dray_proto::internal::SubmitRequest::default()).await },
+        );
     let (daemons, others) = server.incoming(listener);
     let mut incoming = daemons.merge(tokio_stream::wrappers::ReceiverStream::new(others));
     tokio::select! {
@@ -46,8 +57,9 @@ async fn accepts(client: &Credentials, server: &Credentials) -> bool {
 #[test]
 fn only_a_scheduler_has_its_dns_names() {
     let has_name = |uri: &str| {
-        let names =
-            CertificateSubject::new(uri.parse().unwrap(), Duration::ZERO).alternative_names().unwrap();
+        let names = CertificateSubject::new(uri.parse().unwrap(), Duration::ZERO)
+            .alternative_names()
+            .unwrap();
         names.iter().any(
             |name| matches!(name, SanType::DnsName(name) if name.as_str() != crate::tls::NODE_SERVER_NAME),
         )
@@ -96,11 +108,14 @@ fn request_proves_its_key() {
 #[tokio::test]
 async fn certificates_expire_by_the_clusters_time() {
     let key = ClusterKey::generate().unwrap();
-    let [a, b, user, scheduler] =
-        ["node/a", "node/b", "user/ann", "scheduler/1"].map(|who| issue(&key, &format!("dray://{who}")));
+    let [a, b, user, scheduler] = ["node/a", "node/b", "user/ann", "scheduler/1"]
+        .map(|who| issue(&key, &format!("dray://{who}")));
     for (time_ms, is_valid) in [(0, true), (NOW_MS - HOUR_MS, true), (NOW_MS + HOUR_MS, false)] {
         b.set_time(time_ms);
-        assert_eq!([accepts(&a, &b).await, accepts(&b, &a).await, accepts(&user, &b).await], [is_valid; 3]);
+        assert_eq!(
+            [accepts(&a, &b).await, accepts(&b, &a).await, accepts(&user, &b).await],
+            [is_valid; 3]
+        );
         assert!(accepts(&scheduler, &b).await);
     }
     assert!(!accepts(&issue(&ClusterKey::generate().unwrap(), "dray://scheduler/1"), &a).await);
@@ -143,8 +158,10 @@ fn renewal_for_another_key_changes_nothing() {
     let node = issue(&key, "dray://node/a");
     let before = node.certificate().unwrap();
     let subject = CertificateSubject::new(before.peer.clone(), CERTIFICATE_LIFETIME);
-    let renewal =
-        |holder| Renewal { certificate: key.issue(&subject, holder).unwrap(), ..trusting(&key, 0, &[]) };
+    let renewal = |holder| Renewal {
+        certificate: key.issue(&subject, holder).unwrap(),
+        ..trusting(&key, 0, &[])
+    };
     let other = PrivateKey::generate().unwrap().public();
     assert!(node.renew(&renewal(&other)).is_err());
     assert_eq!(node.certificate().unwrap(), before);

@@ -1,7 +1,6 @@
-//! A TLS connection that fails as soon as its peer is no longer trusted, and with it all calls on it.
+//! A TLS connection that fails as soon as its peer is no longer trusted, and with it all calls on
+//! it.
 
-use super::verifier::TrustChanges;
-use super::{Certificate, PeerError};
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -9,10 +8,14 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
+
+use super::verifier::TrustChanges;
+use super::{Certificate, PeerError};
 
 // The protocols that a client can ask for (ALPN, RFC 7301).
 pub(crate) const HTTP_2: &[u8] = b"h2";
@@ -30,7 +33,10 @@ pub struct Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(stream: TlsStream<BufReader<TcpStream>>, changes: TrustChanges) -> Connection {
+    pub(crate) fn new(
+        stream: TlsStream<BufReader<TcpStream>>,
+        changes: TrustChanges,
+    ) -> Connection {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let peer = Certificate::first_of(&chain).map(Arc::new);
         Connection { stream, peer, distrust: Some(Box::pin(changes.distrust(chain))) }
@@ -64,7 +70,10 @@ impl Connection {
             }
             None => {}
         }
-        Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer's certificate is no longer trusted"))
+        Err(io::Error::new(
+            io::ErrorKind::ConnectionAborted,
+            "the peer's certificate is no longer trusted",
+        ))
     }
 }
 

@@ -1,8 +1,12 @@
-//! A process's certificate and private key, and whom it trusts. All but the key change while the process runs.
+//! A process's certificate and private key, and whom it trusts. All but the key change while the
+//! process runs.
 
-use super::Certificate;
-use super::connection::{HTTP_2, PAGE_STREAM};
-use super::verifier::{Trust, Verifier};
+use std::collections::BTreeSet;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, fs, io};
+
 use dray_linux::file::replace_file_durably;
 use dray_model::NodeName;
 use dray_proto::internal::Renewal;
@@ -14,13 +18,13 @@ use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, ServerConfig};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::{fmt, fs, io};
 
-/// A process's TLS credentials. Clones share them, and each new connection uses the latest. Safe to debug-print.
+use super::Certificate;
+use super::connection::{HTTP_2, PAGE_STREAM};
+use super::verifier::{Trust, Verifier};
+
+/// A process's TLS credentials. Clones share them, and each new connection uses the latest. Safe to
+/// debug-print.
 #[derive(Clone)]
 pub struct Credentials {
     /// `None` for a client that authenticates with a token.
@@ -83,7 +87,11 @@ pub enum CredentialsError {
 impl CertificateFiles {
     /// Returns `ca.pem`, `cert.pem` and `key.pem` in `dir`.
     pub fn in_dir(dir: &Path) -> CertificateFiles {
-        CertificateFiles { ca: dir.join("ca.pem"), cert: dir.join("cert.pem"), key: dir.join("key.pem") }
+        CertificateFiles {
+            ca: dir.join("ca.pem"),
+            cert: dir.join("cert.pem"),
+            key: dir.join("key.pem"),
+        }
     }
 
     fn revocations(&self) -> PathBuf {
@@ -94,13 +102,21 @@ impl CertificateFiles {
 impl Credentials {
     /// All three arguments are PEM.
     pub fn new(ca: &str, chain: &str, key: &str) -> Result<Credentials, CredentialsError> {
-        let own = Own { chain: Mutex::new(certify(chain, key)?), key: key.into(), saving: Mutex::default() };
+        let own = Own {
+            chain: Mutex::new(certify(chain, key)?),
+            key: key.into(),
+            saving: Mutex::default(),
+        };
         Ok(Credentials { own: Some(Arc::new(own)), ..Credentials::anonymous(ca)? })
     }
 
-    /// Returns credentials without a certificate, for a client that authenticates with a token. `ca` is PEM.
+    /// Returns credentials without a certificate, for a client that authenticates with a token.
+    /// `ca` is PEM.
     pub fn anonymous(ca: &str) -> Result<Credentials, CredentialsError> {
-        Ok(Credentials { own: None, verifier: Arc::new(Verifier::new(trust(ca, BTreeSet::new())?)) })
+        Ok(Credentials {
+            own: None,
+            verifier: Arc::new(Verifier::new(trust(ca, BTreeSet::new())?)),
+        })
     }
 
     pub fn load(files: &CertificateFiles) -> Result<Credentials, CredentialsError> {
@@ -152,8 +168,12 @@ impl Credentials {
         self.verifier.current().1
     }
 
-    /// Accepts from now on any certificate of a node whose key `is_enrolled`, however old. Only for schedulers.
-    pub fn accept_enrolled(&self, is_enrolled: impl Fn(&NodeName, &str) -> bool + Send + Sync + 'static) {
+    /// Accepts from now on any certificate of a node whose key `is_enrolled`, however old. Only for
+    /// schedulers.
+    pub fn accept_enrolled(
+        &self,
+        is_enrolled: impl Fn(&NodeName, &str) -> bool + Send + Sync + 'static,
+    ) {
         self.verifier.accept_enrolled(Box::new(is_enrolled));
     }
 
@@ -168,8 +188,9 @@ impl Credentials {
 
     /// Sessions are never resumed, because that would skip the verifier.
     pub(crate) fn client_config(&self, protocol: &[u8]) -> ClientConfig {
-        let builder =
-            ClientConfig::builder().dangerous().with_custom_certificate_verifier(self.verifier.clone());
+        let builder = ClientConfig::builder()
+            .dangerous()
+            .with_custom_certificate_verifier(self.verifier.clone());
         let mut config = match self.certified() {
             Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
             None => builder.with_no_client_auth(),
@@ -181,7 +202,8 @@ impl Credentials {
 
     /// A server also accepts clients without a certificate, which may have a token.
     pub(crate) fn server_config(&self) -> io::Result<ServerConfig> {
-        let own = self.certified().ok_or_else(|| io::Error::other("a server needs a certificate"))?;
+        let own =
+            self.certified().ok_or_else(|| io::Error::other("a server needs a certificate"))?;
         let mut config = ServerConfig::builder()
             .with_client_cert_verifier(self.verifier.for_clients())
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(own)));
@@ -225,7 +247,8 @@ pub(crate) fn certificates(
     what: &'static str,
 ) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let pem = pem.as_bytes();
-    let all = CertificateDer::from_pem_slice(pem).and_then(|_| CertificateDer::pem_slice_iter(pem).collect());
+    let all = CertificateDer::from_pem_slice(pem)
+        .and_then(|_| CertificateDer::pem_slice_iter(pem).collect());
     all.map_err(|cause| CredentialsError::Pem { what, cause })
 }
 
@@ -239,7 +262,9 @@ fn write(path: &Path, text: &str) -> Result<(), CredentialsError> {
 /// Replaces a file atomically and creates its directory, both for their owner only.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<(), CredentialsError> {
     let create = |dir| fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    let written =
-        path.parent().map_or(Ok(()), create).and_then(|()| replace_file_durably(path, text.as_bytes()));
+    let written = path
+        .parent()
+        .map_or(Ok(()), create)
+        .and_then(|()| replace_file_durably(path, text.as_bytes()));
     written.map_err(|cause| CredentialsError::Write { path: path.into(), cause })
 }

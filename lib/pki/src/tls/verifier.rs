@@ -1,9 +1,15 @@
 //! Decides whether a peer is trusted, during the handshake and for as long as the connection lasts.
 //!
-//! No decision reads this machine's clock. Certificates expire by the cluster's time, which a node knows only from the
-//! leader. So a wrong clock locks nobody out, and nodes keep trusting each other however long the schedulers are down.
+//! No decision reads this machine's clock. Certificates expire by the cluster's time, which a node
+//! knows only from the leader. So a wrong clock locks nobody out, and nodes keep trusting each
+//! other however long the schedulers are down.
 
-use super::{Certificate, Peer};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
 use dray_model::NodeName;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -12,14 +18,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
 };
-use std::collections::BTreeSet;
-use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio::sync::watch;
+
+use super::{Certificate, Peer};
 
 /// Says whether the cluster lists a node with the key of this ID.
 type IsEnrolled = Box<dyn Fn(&NodeName, &str) -> bool + Send + Sync>;
@@ -94,7 +98,9 @@ impl Verifier {
         }
         let time_ms = match &certificate.peer {
             // The handshake proves that the peer has the key, whoever has signed its certificate.
-            Peer::Node(name) if self.is_enrolled.get().is_some_and(|is_enrolled| is_enrolled(name, &key)) => {
+            Peer::Node(name)
+                if self.is_enrolled.get().is_some_and(|is_enrolled| is_enrolled(name, &key)) =>
+            {
                 return Ok(());
             }
             // A scheduler has the CA's key, so an expiry would protect against nothing.
@@ -104,7 +110,13 @@ impl Verifier {
         let leaf = ParsedCertificate::try_from(leaf)?;
         let time = UnixTime::since_unix_epoch(Duration::from_millis(time_ms));
         // Every certificate of the cluster is valid for both sides of a connection.
-        verify_server_cert_signed_by_trust_anchor(&leaf, &trust.store, rest, time, self.algorithms.all)
+        verify_server_cert_signed_by_trust_anchor(
+            &leaf,
+            &trust.store,
+            rest,
+            time,
+            self.algorithms.all,
+        )
     }
 }
 
@@ -123,7 +135,8 @@ pub(crate) struct TrustChanges {
 impl TrustChanges {
     /// Waits until the peer's key is revoked or its CA is dropped. An expiry ends no connection.
     pub(super) async fn distrust(mut self, chain: Vec<CertificateDer<'static>>) -> Error {
-        while let (Some((leaf, rest)), Ok(())) = (chain.split_first(), self.changes.changed().await) {
+        while let (Some((leaf, rest)), Ok(())) = (chain.split_first(), self.changes.changed().await)
+        {
             if let Err(error) = self.verifier.verify(leaf, rest, 0) {
                 return error;
             }
@@ -160,7 +173,8 @@ macro_rules! verify_signatures {
 }
 
 impl ServerCertVerifier for Verifier {
-    /// Ignores the server's name: `connect` checks the identity in the certificate before it sends anything.
+    /// Ignores the server's name: `connect` checks the identity in the certificate before it sends
+    /// anything.
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -195,7 +209,9 @@ impl ClientCertVerifier for ClientVerifier {
         rest: &[CertificateDer<'_>],
         _: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verifier.verify(leaf, rest, self.verifier.current().1).map(|()| ClientCertVerified::assertion())
+        self.verifier
+            .verify(leaf, rest, self.verifier.current().1)
+            .map(|()| ClientCertVerified::assertion())
     }
 
     verify_signatures!(verifier.algorithms);

@@ -57,7 +57,8 @@ impl Transfer {
         let discarded = || self.source.tracker.counters().unwrap().sectors.discarded;
         let file = self.file.as_ref().unwrap();
         let before = discarded();
-        fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 8 * MIB, 4 * MIB).unwrap();
+        fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 8 * MIB, 4 * MIB)
+            .unwrap();
         file.sync_all().unwrap();
         let is_done = |_: &u32| {
             std::thread::sleep(Duration::from_millis(5));
@@ -66,15 +67,16 @@ impl Transfer {
         (0..10_000).find(is_done).expect("ext4 discards freed blocks");
     }
 
-    /// Sends the final round and checks that the copy is exact. Returns the data bytes sent and the tracking
-    /// gaps.
+    /// Sends the final round and checks that the copy is exact. Returns the data bytes sent and the
+    /// tracking gaps.
     fn finish(&mut self) -> (u64, Vec<TrackingGap>) {
         let frozen = freeze(&self.source.dir).unwrap();
         let mut stream = Vec::new();
         let sent = self.source.send_final(&mut stream, &frozen).unwrap();
         self.target.apply(&stream[..]).unwrap();
         self.target.finish().unwrap();
-        let [image, copy] = ["image", "copy"].map(|name| fs::read(self.temp_dir.path().join(name)).unwrap());
+        let [image, copy] =
+            ["image", "copy"].map(|name| fs::read(self.temp_dir.path().join(name)).unwrap());
         assert!(image == copy, "the copy differs");
         (sent.data_bytes, self.gaps.try_iter().collect())
     }
@@ -95,7 +97,8 @@ fn writes_discards_and_write_zeroes_match_the_counters() {
     // On a block device this is a write-zeroes request. The end of this volume is unused.
     let device = LoopDevice::find(&copying.source.path).unwrap().unwrap();
     let device = File::options().write(true).open(&device.path).unwrap();
-    fallocate(device, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, 63 * MIB, MIB).unwrap();
+    fallocate(device, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, 63 * MIB, MIB)
+        .unwrap();
     assert_eq!(copying.finish().1, []);
 }
 
@@ -104,7 +107,10 @@ fn lost_write_is_detected_at_freeze() {
     let mut copying = Transfer::start(TRACE_BUFFER_KIB);
     copying.source.tracker.without_recording(|| copying.overwrite(1));
     let (sent_bytes, gaps) = copying.finish();
-    assert!(matches!(gaps[..], [gap] if gap.counted.written >= gap.tracked.written + 8), "{gaps:?}");
+    assert!(
+        matches!(gaps[..], [gap] if gap.counted.written >= gap.tracked.written + 8),
+        "{gaps:?}"
+    );
     assert!(sent_bytes < MIB, "{sent_bytes} bytes were sent: the checksums saved nothing");
 }
 

@@ -147,7 +147,8 @@ fn grows_offline() {
     assert_eq!(fsck_errors(&image), None);
     volume::mount(&image, &dir).unwrap();
     assert!(volume::usage(&image, &dir).unwrap().size_bytes > 48 * MIB);
-    let names: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let names: Vec<_> =
+        fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(names, ["file"]);
     volume::unmount(&dir).unwrap();
 }
@@ -188,8 +189,9 @@ fn stays_frozen_until_last_guard_drops() {
     let (_, dir) = place.volume(32 * MIB);
     let is_frozen = || {
         // Freezing fails if the volume is frozen already.
-        let fsfreeze =
-            |flag| std::process::Command::new("fsfreeze").arg(flag).arg(&dir).output().unwrap().status;
+        let fsfreeze = |flag| {
+            std::process::Command::new("fsfreeze").arg(flag).arg(&dir).output().unwrap().status
+        };
         !(fsfreeze("-f").success() && fsfreeze("-u").success())
     };
     let one = volume::freeze(&dir).unwrap();
@@ -209,7 +211,8 @@ fn stays_frozen_until_last_guard_drops() {
 fn grows_without_free_inodes() {
     let place = TestDir::new();
     let (image, dir) = place.volume(16 * MIB);
-    let files = (0..).take_while(|number| fs::write(dir.join(format!("{number}")), "").is_ok()).count();
+    let files =
+        (0..).take_while(|number| fs::write(dir.join(format!("{number}")), "").is_ok()).count();
     let full = volume::usage(&image, &dir).unwrap();
     assert!(full.free_inodes == 0 && full.used_inodes >= files as u64, "{full:?}");
     volume::unmount(&dir).unwrap();

@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use dray_volume::{self as volume, BlockSender, LocalReplica, LoopDevice, Provisioning, ReplicaLink};
+use dray_volume::{
+    self as volume, BlockSender, LocalReplica, LoopDevice, Provisioning, ReplicaLink,
+};
 use proptest::prelude::*;
 
 use crate::replication::{receive_and_commit, resync, send_at_rest};
@@ -116,7 +118,8 @@ fn link_survives_swapping_roles() {
         let files = pair.test_dir.dir(&format!("files-{turn}"));
         let mut replica = pair.replica();
         let device =
-            LoopDevice::ensure_at(replica.path(), volume::CHOSEN_MINORS.end - 20 - u32::from(turn)).unwrap();
+            LoopDevice::ensure_at(replica.path(), volume::CHOSEN_MINORS.end - 20 - u32::from(turn))
+                .unwrap();
         let mut sender = replica.prepare_sender(&device, &files).unwrap();
         // Like udev, this fills the device's cache with old blocks.
         fs::read(format!("/dev/loop{}", device.minor())).unwrap();

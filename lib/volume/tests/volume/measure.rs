@@ -1,4 +1,5 @@
-//! Benchmarks. Run them with `cargo test --release -p dray-volume measure -- --ignored --nocapture`.
+//! Benchmarks. Run them with `cargo test --release -p dray-volume measure -- --ignored
+//! --nocapture`.
 
 use std::fs;
 use std::io::{BufReader, BufWriter, Write};
@@ -104,7 +105,9 @@ fn measure_first_round() {
     }
     volume::sync(&dir).unwrap();
     let mut source = BlockSender::open(&image, &dir).unwrap();
-    timed("source, 1 GiB to nowhere", || source.send_while(&mut std::io::sink(), &|| true).unwrap());
+    timed("source, 1 GiB to nowhere", || {
+        source.send_while(&mut std::io::sink(), &|| true).unwrap()
+    });
     let mut source = BlockSender::open(&image, &dir).unwrap();
     let mut stream = Vec::with_capacity(1100 << 20);
     timed("source, 1 GiB to memory", || source.send_while(&mut stream, &|| true).unwrap());
@@ -155,13 +158,21 @@ fn measure_replication() {
             let mut round = Vec::new();
             source.pending().unwrap();
             let sent = timed("round", || source.send_while(&mut round, &|| true).unwrap());
-            timed("  received", || crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap());
+            timed("  received", || {
+                crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap()
+            });
             round.clear();
             let frozen = timed("freeze", || volume::freeze(&dir).unwrap());
             let rest = timed("last blocks", || source.send_final(&mut round, &frozen).unwrap());
             drop(frozen);
-            timed("  received", || crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap());
-            println!("{} KiB, and {} KiB while frozen", sent.data_bytes >> 10, rest.data_bytes >> 10);
+            timed("  received", || {
+                crate::replication::receive_and_commit(&mut copy, &round[..]).unwrap()
+            });
+            println!(
+                "{} KiB, and {} KiB while frozen",
+                sent.data_bytes >> 10,
+                rest.data_bytes >> 10
+            );
             thread::sleep(Duration::from_secs(2));
         }
     }

@@ -15,7 +15,8 @@ use crate::writer::Writer;
 
 const MIB: u64 = 1 << 20;
 
-/// Returns the inode number, mode, link count and content of each file and directory, keyed by path.
+/// Returns the inode number, mode, link count and content of each file and directory, keyed by
+/// path.
 fn content(dir: &Path) -> BTreeMap<PathBuf, (u64, u32, u64, Vec<u8>)> {
     let mut found = BTreeMap::new();
     let mut left = vec![dir.to_owned()];
@@ -67,8 +68,11 @@ impl Transfer {
         let source = content(dir);
         let target = content(&mounted);
         assert_eq!(source.keys().collect::<Vec<_>>(), target.keys().collect::<Vec<_>>());
-        let different: Vec<_> =
-            source.iter().filter(|(path, about)| target[*path] != **about).map(|(path, _)| path).collect();
+        let different: Vec<_> = source
+            .iter()
+            .filter(|(path, about)| target[*path] != **about)
+            .map(|(path, _)| path)
+            .collect();
         assert!(different.is_empty(), "{different:?}");
     }
 }
@@ -103,7 +107,10 @@ fn grows_during_migration() {
     copying.round(&|| true);
     writer.stop();
     copying.finish(&place, &dir);
-    assert_eq!(place.path("copy").metadata().unwrap().len(), if has_grown { 512 } else { 32 } * MIB);
+    assert_eq!(
+        place.path("copy").metadata().unwrap().len(),
+        if has_grown { 512 } else { 32 } * MIB
+    );
 }
 
 #[test]

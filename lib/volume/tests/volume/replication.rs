@@ -1,5 +1,5 @@
-//! Tests for replicating a volume that is in use. After any failure, the replica must hold one complete
-//! snapshot.
+//! Tests for replicating a volume that is in use. After any failure, the replica must hold one
+//! complete snapshot.
 
 use std::fs::{self, OpenOptions};
 use std::io::Read;
@@ -21,7 +21,8 @@ const MIB: u64 = 1 << 20;
 
 /// A volume with continuously running writer processes.
 struct BusyVolume {
-    // Declared first so that they are dropped first: the writers keep the volume from being unmounted.
+    // Declared first so that they are dropped first: the writers keep the volume from being
+    // unmounted.
     _writers: [Writer; 2],
     source: BlockSender,
     dir: PathBuf,
@@ -60,12 +61,14 @@ impl BusyVolume {
         rounds
     }
 
-    /// Returns how many numbers the replica's image contains. Panics unless it is a consistent snapshot.
+    /// Returns how many numbers the replica's image contains. Panics unless it is a consistent
+    /// snapshot.
     fn numbers_in(&self, image: &Path) -> u64 {
         // Mounting modifies an image, so mount a copy of it.
         let other = self.test_dir.path("other");
         let dir = self.test_dir.path("mounted");
-        let copied = Command::new("cp").arg("--sparse=always").args([image, &other]).status().unwrap();
+        let copied =
+            Command::new("cp").arg("--sparse=always").args([image, &other]).status().unwrap();
         assert!(copied.success());
         let _ = fs::create_dir(&dir);
         volume::mount(&other, &dir).unwrap();
@@ -126,7 +129,10 @@ fn replica_follows_busy_volume() {
     for _ in 0..4 {
         let synced = volume.synced();
         let taken = receive_all(&mut copy, &volume.snapshot());
-        assert_eq!(taken.iter().map(|taken| taken.completes_snapshot).collect::<Vec<_>>(), [false, true]);
+        assert_eq!(
+            taken.iter().map(|taken| taken.completes_snapshot).collect::<Vec<_>>(),
+            [false, true]
+        );
         let found = volume.numbers_in(&copy.image().unwrap());
         assert!(found >= synced, "{found} numbers, {synced} were synced");
     }
@@ -141,7 +147,10 @@ fn interrupted_transfer_keeps_last_snapshot() {
     let first = volume.snapshot();
     copy.receive(&first[0][..]).unwrap();
     assert!(copy.image().is_none());
-    assert!(matches!(copy.receive(&first[1][..100]), Err(VolumeReplicaError::Round(ApplyError::Stream(_)))));
+    assert!(matches!(
+        copy.receive(&first[1][..100]),
+        Err(VolumeReplicaError::Round(ApplyError::Stream(_)))
+    ));
     assert!(copy.image().is_none());
     copy.start_resync(None, &mut std::io::sink()).unwrap();
     receive_all(&mut copy, &first);
@@ -238,7 +247,8 @@ fn resync_sends_only_differences() {
     for name in ["still", "deleted"] {
         fs::write(dir.join(name), vec![7; 30 << 20]).unwrap();
     }
-    let mut copy = LocalReplica::open(&place.dir("copy"), 128 * MIB, ReplicaLink::default()).unwrap();
+    let mut copy =
+        LocalReplica::open(&place.dir("copy"), 128 * MIB, ReplicaLink::default()).unwrap();
     let state = |copy: &mut LocalReplica| {
         let mut source = BlockSender::open(&image, &dir).unwrap();
         resync(&mut source, copy);
@@ -271,15 +281,17 @@ fn resync_sends_only_differences() {
 fn group_commit_is_atomic() {
     let place = TestDir::new();
     let (image, dir) = place.volume(16 * MIB);
-    let mut group = ["a", "b"]
-        .map(|name| LocalReplica::open(&place.dir(name), 16 * MIB, ReplicaLink::default()).unwrap());
+    let mut group = ["a", "b"].map(|name| {
+        LocalReplica::open(&place.dir(name), 16 * MIB, ReplicaLink::default()).unwrap()
+    });
     let send = |copy: &mut LocalReplica| {
         let mut round = Vec::new();
         send_at_rest(&image, copy, &mut round);
         assert!(copy.receive(&round[..]).unwrap().completes_snapshot);
     };
-    let contents =
-        |group: &[LocalReplica; 2]| group.each_ref().map(|copy| fs::read(copy.image().unwrap()).unwrap());
+    let contents = |group: &[LocalReplica; 2]| {
+        group.each_ref().map(|copy| fs::read(copy.image().unwrap()).unwrap())
+    };
     let write = |text: &str| {
         volume::mount(&image, &dir).unwrap();
         fs::write(dir.join("file"), text).unwrap();

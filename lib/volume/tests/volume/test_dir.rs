@@ -63,8 +63,8 @@ pub(crate) fn wait_until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Waits until no loop device is backed by `image`. A device can linger while another test scans all devices
-/// or spawns a process.
+/// Waits until no loop device is backed by `image`. A device can linger while another test scans
+/// all devices or spawns a process.
 pub(crate) fn wait_until_detached(image: &Path) {
     wait_until("the image is detached", || devices(image).is_empty());
 }
@@ -73,13 +73,14 @@ pub(crate) fn wait_until_detached(image: &Path) {
 pub(crate) fn devices(image: &Path) -> Vec<PathBuf> {
     let devices = fs::read_dir("/sys/block").unwrap().map(|entry| entry.unwrap().path());
     let has_image = |device: &PathBuf| {
-        fs::read_to_string(device.join("loop/backing_file")).is_ok_and(|file| Path::new(file.trim()) == image)
+        fs::read_to_string(device.join("loop/backing_file"))
+            .is_ok_and(|file| Path::new(file.trim()) == image)
     };
     devices.filter(has_image).collect()
 }
 
-/// Grows a volume. Returns `false` if that fails because the process lacks `CAP_SYS_RESOURCE` (capability
-/// 24).
+/// Grows a volume. Returns `false` if that fails because the process lacks `CAP_SYS_RESOURCE`
+/// (capability 24).
 pub(crate) fn grow(image: &Path, size_bytes: u64) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let mine = status.lines().find_map(|line| line.strip_prefix("CapEff:")).unwrap().trim();

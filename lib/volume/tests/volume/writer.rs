@@ -1,5 +1,5 @@
-//! Helper processes that write to a volume continuously. Each re-executes this test binary to run one ignored
-//! test.
+//! Helper processes that write to a volume continuously. Each re-executes this test binary to run
+//! one ignored test.
 
 use std::env;
 use std::fs::{self, File, OpenOptions};
@@ -20,7 +20,8 @@ const DIRECTORY: &str = "VOLUME_WRITER_DIRECTORY";
 pub(crate) struct Writer(Child);
 
 impl Writer {
-    /// Starts the helper named `test`, one of the ignored tests in this module, on the directory `dir`.
+    /// Starts the helper named `test`, one of the ignored tests in this module, on the directory
+    /// `dir`.
     pub(crate) fn start(test: &str, dir: &Path) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command
@@ -74,12 +75,17 @@ fn everything() {
             0 => fs::remove_file(&path),
             1 => fs::rename(&path, file(random(50))),
             2 => fs::hard_link(&path, file(random(50))),
-            3 => OpenOptions::new().write(true).open(&path).and_then(|file| file.set_len(random(1 << 20))),
+            3 => OpenOptions::new()
+                .write(true)
+                .open(&path)
+                .and_then(|file| file.set_len(random(1 << 20))),
             4 => fs::write(&path, vec![1; usize::try_from(random(100_000)).unwrap()]),
             _ => write_somewhere(&path),
         };
         let expected = [io::ErrorKind::NotFound, io::ErrorKind::AlreadyExists];
-        assert!(result.as_ref().is_ok_and(|()| true) || expected.contains(&result.unwrap_err().kind()));
+        assert!(
+            result.as_ref().is_ok_and(|()| true) || expected.contains(&result.unwrap_err().kind())
+        );
     }
 }
 
@@ -89,8 +95,8 @@ fn write_somewhere(path: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Simulates a database: writes 8 KiB at a random offset of the file `database` 1,000 times a second, and
-/// syncs every 20th write.
+/// Simulates a database: writes 8 KiB at a random offset of the file `database` 1,000 times a
+/// second, and syncs every 20th write.
 #[test]
 #[ignore = "helper process for other tests"]
 fn database() {
@@ -98,15 +104,16 @@ fn database() {
     let pages = file.metadata().unwrap().len() / 8192;
     loop {
         for _ in 0..20 {
-            file.write_all_at(&random(u64::MAX).to_le_bytes().repeat(1024), random(pages) * 8192).unwrap();
+            file.write_all_at(&random(u64::MAX).to_le_bytes().repeat(1024), random(pages) * 8192)
+                .unwrap();
             thread::sleep(Duration::from_micros(900));
         }
         file.sync_data().unwrap();
     }
 }
 
-/// Appends consecutive numbers from zero to the file `numbers`, syncing each. Records their count in the file
-/// `synced` next to the volume.
+/// Appends consecutive numbers from zero to the file `numbers`, syncing each. Records their count
+/// in the file `synced` next to the volume.
 #[test]
 #[ignore = "helper process for other tests"]
 fn numbers() {
@@ -125,7 +132,8 @@ fn numbers() {
 #[test]
 #[ignore = "helper process for other tests"]
 fn taker() {
-    let mut copy = LocalReplica::open(&directory().join("copy"), 1 << 30, ReplicaLink::default()).unwrap();
+    let mut copy =
+        LocalReplica::open(&directory().join("copy"), 1 << 30, ReplicaLink::default()).unwrap();
     copy.start_resync(None, &mut io::sink()).unwrap();
     let mut rounds = File::open(directory().join("rounds")).unwrap();
     while crate::replication::receive_and_commit(&mut copy, &mut rounds).is_ok() {}

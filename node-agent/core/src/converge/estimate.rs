@@ -4,8 +4,9 @@
 //! fixed + memory (bytes / bandwidth) + files (scan + read / read rate + send / bandwidth)
 //! ```
 
-use crate::rate::{rate, time};
 use std::time::Duration;
+
+use crate::rate::{rate, time};
 
 /// Rate of reading and comparing files assumed until the first measurement, in bytes per second.
 const ASSUMED_READ_RATE: u64 = 1_000_000_000;
@@ -22,8 +23,8 @@ pub struct RoundMeasurement {
     pub memory_bytes: u64,
     /// Changed files that the latest scan found and that have not been sent yet.
     pub files: FileMeasurement,
-    /// Length of the interval in which the task changed the memory and files still to send. Zero before the
-    /// first pre-copy round.
+    /// Length of the interval in which the task changed the memory and files still to send. Zero
+    /// before the first pre-copy round.
     pub dirtied_in: Duration,
     /// Bytes of the latest pre-copy round that the target node acknowledged, before compression.
     pub sent_bytes: u64,
@@ -31,8 +32,8 @@ pub struct RoundMeasurement {
     pub link_bytes: u64,
     /// Time until the migration's target node had acknowledged `sent_bytes`.
     pub sent_in: Duration,
-    /// The dirty memory that a complete round of a pre-restore has just dealt with, or else zero. Unlike
-    /// `sent_bytes`, it includes the pages that were written but haven't changed.
+    /// The dirty memory that a complete round of a pre-restore has just dealt with, or else zero.
+    /// Unlike `sent_bytes`, it includes the pages that were written but haven't changed.
     pub cleaned_bytes: u64,
     /// Fixed freeze overhead: the freeze time apart from sending the remaining data.
     pub fixed: Duration,
@@ -112,15 +113,20 @@ pub(super) struct Rates {
 
 impl Rates {
     pub(super) fn new(bandwidth: u64) -> Rates {
-        Rates { bandwidth: bandwidth.max(1), read_rate: ASSUMED_READ_RATE, compression_permille: 1000 }
+        Rates {
+            bandwidth: bandwidth.max(1),
+            read_rate: ASSUMED_READ_RATE,
+            compression_permille: 1000,
+        }
     }
 
-    /// Averages the latest pre-copy round's measurements into the bandwidth and file read rate estimates. A
-    /// round that mostly read files gives only a lower bound on the bandwidth.
+    /// Averages the latest pre-copy round's measurements into the bandwidth and file read rate
+    /// estimates. A round that mostly read files gives only a lower bound on the bandwidth.
     pub(super) fn update(&mut self, measured: &RoundMeasurement) {
         let files = &measured.files;
         if files.last_read_bytes >= SAMPLE_BYTES_MIN {
-            self.read_rate = mean(self.read_rate, rate(files.last_read_bytes, files.last_read_time));
+            self.read_rate =
+                mean(self.read_rate, rate(files.last_read_bytes, files.last_read_time));
         }
         if measured.sent_bytes < SAMPLE_BYTES_MIN {
             return;
@@ -133,14 +139,19 @@ impl Rates {
         }
     }
 
-    /// Returns the bandwidth in uncompressed bytes per second, given a `limit` on the rate on the wire.
+    /// Returns the bandwidth in uncompressed bytes per second, given a `limit` on the rate on the
+    /// wire.
     pub(super) fn limited(&self, limit: Option<u64>) -> u64 {
         let limit = limit.map(|limit| limit.saturating_mul(self.compression_permille) / 1000);
         limit.map_or(self.bandwidth, |limit| self.bandwidth.min(limit)).max(1)
     }
 
     /// Estimates the freeze time at a send rate of at most `limit` bytes per second.
-    pub(super) fn estimate(&self, measured: &RoundMeasurement, limit: Option<u64>) -> FreezeEstimate {
+    pub(super) fn estimate(
+        &self,
+        measured: &RoundMeasurement,
+        limit: Option<u64>,
+    ) -> FreezeEstimate {
         let bandwidth = self.limited(limit);
         let files = &measured.files;
         let memory = time(measured.memory_bytes, bandwidth).min(measured.memory_time_max());
@@ -156,7 +167,11 @@ impl Rates {
             files,
             bandwidth,
             read_rate: self.read_rate,
-            dirty_rate: if is_first { 0 } else { rate(measured.pending_bytes(), measured.dirtied_in) },
+            dirty_rate: if is_first {
+                0
+            } else {
+                rate(measured.pending_bytes(), measured.dirtied_in)
+            },
             throttle_permille: 1000,
         }
     }

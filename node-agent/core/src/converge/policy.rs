@@ -1,14 +1,15 @@
 //! Pre-copy limits derived from a workload's migration policy.
 
-use crate::rate::time;
 use std::time::Duration;
 
-/// Bounds on how long before the scheduler's deadline the source node cancels a migration that hasn't
-/// converged.
+use crate::rate::time;
+
+/// Bounds on how long before the scheduler's deadline the source node cancels a migration that
+/// hasn't converged.
 const MIN_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(2);
-/// Number of pieces of migration data that may still have to enter a full send queue before a cancellation
-/// takes effect.
+/// Number of pieces of migration data that may still have to enter a full send queue before a
+/// cancellation takes effect.
 const DEADLINE_MARGIN_ITEMS: u64 = 4;
 
 /// The pre-copy settings of a workload's migration policy.
@@ -22,24 +23,32 @@ pub struct PrecopyPolicy {
     pub budget: Duration,
     /// Maximum duration of the pre-copy phase.
     pub timeout: Duration,
-    /// Whether to freeze the task anyway when pre-copy times out, instead of canceling the migration.
+    /// Whether to freeze the task anyway when pre-copy times out, instead of canceling the
+    /// migration.
     pub force: bool,
     /// Bandwidth limit in bytes per second.
     pub limit: Option<u64>,
 }
 
 impl PrecopyPolicy {
-    /// Shortens the pre-copy timeout so that the source node cancels the migration before the scheduler
-    /// aborts it at `deadline_ms` (Unix milliseconds on the leader's clock), because only the source can
-    /// report what failed to converge. The margin includes time to enqueue a few pieces of data of up to
-    /// `item_bytes` each. With too much clock skew, the scheduler aborts first. A policy that forces the
-    /// freeze is returned unchanged, because the scheduler does the forcing.
-    pub fn end_before(self, deadline_ms: Option<u64>, now_ms: u64, item_bytes: u64) -> PrecopyPolicy {
+    /// Shortens the pre-copy timeout so that the source node cancels the migration before the
+    /// scheduler aborts it at `deadline_ms` (Unix milliseconds on the leader's clock), because only
+    /// the source can report what failed to converge. The margin includes time to enqueue a few
+    /// pieces of data of up to `item_bytes` each. With too much clock skew, the scheduler aborts
+    /// first. A policy that forces the freeze is returned unchanged, because the scheduler does the
+    /// forcing.
+    pub fn end_before(
+        self,
+        deadline_ms: Option<u64>,
+        now_ms: u64,
+        item_bytes: u64,
+    ) -> PrecopyPolicy {
         let Some(deadline_ms) = deadline_ms.filter(|_| !self.force) else { return self };
         let left = Duration::from_millis(deadline_ms.saturating_sub(now_ms));
         let early = (self.timeout / 20).clamp(MIN_DEADLINE_MARGIN, MAX_DEADLINE_MARGIN);
-        let queue =
-            self.limit.map_or(Duration::ZERO, |limit| time(DEADLINE_MARGIN_ITEMS * item_bytes, limit));
+        let queue = self
+            .limit
+            .map_or(Duration::ZERO, |limit| time(DEADLINE_MARGIN_ITEMS * item_bytes, limit));
         let timeout = left.saturating_sub(early + queue).clamp(self.timeout / 4, self.timeout);
         PrecopyPolicy { timeout, ..self }
     }

@@ -1,9 +1,11 @@
 //! User-facing messages that explain why pre-copy did not converge.
 
-use super::{FreezeEstimate, RoundMeasurement};
 use std::time::Duration;
 
-/// Explains a pre-copy timeout: what exceeded the downtime budget, by how much, and what would help.
+use super::{FreezeEstimate, RoundMeasurement};
+
+/// Explains a pre-copy timeout: what exceeded the downtime budget, by how much, and what would
+/// help.
 pub(super) fn not_converged(
     budget: Duration,
     measured: &RoundMeasurement,
@@ -12,9 +14,13 @@ pub(super) fn not_converged(
     explain(budget, measured, estimate, " or timeout")
 }
 
-/// Explains why a migration was canceled before its timeout. Doesn't suggest a longer timeout, which wouldn't
-/// help.
-pub(super) fn stuck(budget: Duration, measured: &RoundMeasurement, estimate: &FreezeEstimate) -> String {
+/// Explains why a migration was canceled before its timeout. Doesn't suggest a longer timeout,
+/// which wouldn't help.
+pub(super) fn stuck(
+    budget: Duration,
+    measured: &RoundMeasurement,
+    estimate: &FreezeEstimate,
+) -> String {
     format!("throttling the task did not help; {}", explain(budget, measured, estimate, ""))
 }
 
@@ -52,8 +58,9 @@ fn explain(
         )
     };
     format!(
-        "not converged in {}: the freeze would take {} ({} of it fixed), but the budget is {}; most of it is for {most}; \
-        {help}{or_timeout}, reduce the load, or force the freeze (--on-timeout force)",
+        "not converged in {}: the freeze would take {} ({} of it fixed), but the budget is {}; \
+         most of it is for {most}; {help}{or_timeout}, reduce the load, or force the freeze \
+         (--on-timeout force)",
         span(measured.elapsed),
         span(estimate.freeze),
         span(estimate.fixed),

@@ -1,7 +1,8 @@
 //! Table tests of single pre-copy decisions, and simulations of whole migrations of a modeled task.
 
-use super::*;
 use proptest::prelude::*;
+
+use super::*;
 
 const MB: u64 = 1_000_000;
 
@@ -31,7 +32,8 @@ fn kind(verdict: PrecopyAction) -> &'static str {
     }
 }
 
-/// Checks a sequence of scans. Each row is (elapsed ms, pending MB, dirtied in ms, expected action).
+/// Checks a sequence of scans. Each row is (elapsed ms, pending MB, dirtied in ms, expected
+/// action).
 fn check(policy: PrecopyPolicy, trigger: FreezeTrigger, rows: &[(u64, u64, u64, &str)]) {
     let mut converge = PrecopyController::new(policy, Some(100 * MB));
     for (elapsed, pending, dirtied_in, expected) in rows {
@@ -49,13 +51,21 @@ fn check(policy: PrecopyPolicy, trigger: FreezeTrigger, rows: &[(u64, u64, u64, 
 
 #[test]
 fn idle_task_needs_one_round() {
-    check(policy(), FreezeTrigger::WhenReady, &[(0, 1000, 0, "send"), (10_000, 0, 10_000, "freeze")]);
+    check(
+        policy(),
+        FreezeTrigger::WhenReady,
+        &[(0, 1000, 0, "send"), (10_000, 0, 10_000, "freeze")],
+    );
 }
 
 #[test]
 fn memory_is_precopied_again_after_starting_over() {
     let mut converge = PrecopyController::new(policy(), Some(100 * MB));
-    let all = RoundMeasurement { memory_bytes: 5 * MB, dirtied_in: ms(10), ..RoundMeasurement::default() };
+    let all = RoundMeasurement {
+        memory_bytes: 5 * MB,
+        dirtied_in: ms(10),
+        ..RoundMeasurement::default()
+    };
     assert_eq!(kind(converge.next(&all, FreezeTrigger::WhenReady).action), "freeze");
 
     converge.start_over();
@@ -120,8 +130,12 @@ fn small_working_set_is_throttled_only_for_a_small_budget() {
 #[test]
 fn unchanged_pages_do_not_inflate_the_estimate() {
     let memory_time = |memory_bytes, cleaned_bytes| {
-        let measured =
-            RoundMeasurement { memory_bytes, cleaned_bytes, sent_in: ms(20), ..RoundMeasurement::default() };
+        let measured = RoundMeasurement {
+            memory_bytes,
+            cleaned_bytes,
+            sent_in: ms(20),
+            ..RoundMeasurement::default()
+        };
         PrecopyController::new(policy(), Some(10 * MB))
             .next(&measured, FreezeTrigger::WhenReady)
             .estimate
@@ -159,12 +173,16 @@ fn cancels_early_if_max_throttle_does_not_help() {
     assert_eq!((run.verdict, &run.throttles[..]), (PrecopyAction::Cancel, &THROTTLE_STEPS[..]));
     assert!(run.elapsed < ms(60_000) && run.reason.contains("did not help"), "{}", run.reason);
     assert_eq!(
-        simulate(&busy, PrecopyPolicy { force: true, ..long_timeout }, FreezeTrigger::WhenReady).verdict,
+        simulate(&busy, PrecopyPolicy { force: true, ..long_timeout }, FreezeTrigger::WhenReady)
+            .verdict,
         PrecopyAction::Force
     );
     // At the last throttle step, each round shrinks the remaining data by 10%.
     let slowly = Task::memory_only(1000 * MB, 1000 * MB, 1800 * MB, 100 * MB, false);
-    assert_eq!(simulate(&slowly, long_timeout, FreezeTrigger::WhenReady).verdict, PrecopyAction::Freeze);
+    assert_eq!(
+        simulate(&slowly, long_timeout, FreezeTrigger::WhenReady).verdict,
+        PrecopyAction::Freeze
+    );
 }
 
 #[test]
@@ -181,8 +199,12 @@ fn stop_and_copy_has_no_rounds() {
 
 #[test]
 fn group_member_waits_for_group() {
-    let rows =
-        [(0, 1000, 0, "send"), (10_000, 0, 10_000, "send"), (59_000, 1, 50, "send"), (61_000, 1, 50, "send")];
+    let rows = [
+        (0, 1000, 0, "send"),
+        (10_000, 0, 10_000, "send"),
+        (59_000, 1, 50, "send"),
+        (61_000, 1, 50, "send"),
+    ];
     check(policy(), FreezeTrigger::Wait, &rows);
     check(policy(), FreezeTrigger::Now, &[(0, 1000, 0, "freeze")]);
     check(policy(), FreezeTrigger::Wait, &[(60_000, 500, 5_000, "cancel")]);
@@ -212,7 +234,8 @@ fn compression_raises_effective_bandwidth() {
     let sent_bytes = 30 * MB;
     let link_bytes = 10 * MB;
     let sent_in = ms(1000);
-    let measured = RoundMeasurement { sent_bytes, link_bytes, sent_in, ..RoundMeasurement::default() };
+    let measured =
+        RoundMeasurement { sent_bytes, link_bytes, sent_in, ..RoundMeasurement::default() };
     assert_eq!(converge.next(&measured, FreezeTrigger::WhenReady).estimate.bandwidth, 30 * MB);
     let measured = RoundMeasurement { link_bytes: 30 * MB, ..measured };
     assert_eq!(converge.next(&measured, FreezeTrigger::WhenReady).estimate.bandwidth, 10 * MB);
@@ -232,8 +255,8 @@ fn converges_when_overhead_exceeds_budget() {
     assert_eq!(decision.action, PrecopyAction::Freeze);
 }
 
-/// A modeled task that dirties `dirty` bytes per second within a working set of `hot` bytes. Throttling
-/// lowers that rate.
+/// A modeled task that dirties `dirty` bytes per second within a working set of `hot` bytes.
+/// Throttling lowers that rate.
 #[derive(Debug, Clone)]
 struct Task {
     memory: u64,
@@ -250,7 +273,13 @@ struct Task {
 
 impl Task {
     /// Creates a task without files.
-    fn memory_only(memory: u64, hot: u64, dirty: u64, bandwidth: u64, ignores_throttle: bool) -> Task {
+    fn memory_only(
+        memory: u64,
+        hot: u64,
+        dirty: u64,
+        bandwidth: u64,
+        ignores_throttle: bool,
+    ) -> Task {
         Task { memory, hot, dirty, bandwidth, ignores_throttle, file: 0, file_dirty: 0 }
     }
 }
@@ -271,10 +300,17 @@ struct Run {
 /// Simulates a migration. Like the real source, cuts a round short at the timeout.
 fn simulate(task: &Task, policy: PrecopyPolicy, trigger: FreezeTrigger) -> Run {
     let mut converge = PrecopyController::new(policy, None);
-    let files =
-        FileMeasurement { read_bytes: task.file, send_bytes: task.file, ..FileMeasurement::default() };
-    let mut measured =
-        RoundMeasurement { memory_bytes: task.memory, files, fixed: ms(40), ..RoundMeasurement::default() };
+    let files = FileMeasurement {
+        read_bytes: task.file,
+        send_bytes: task.file,
+        ..FileMeasurement::default()
+    };
+    let mut measured = RoundMeasurement {
+        memory_bytes: task.memory,
+        files,
+        fixed: ms(40),
+        ..RoundMeasurement::default()
+    };
     let mut permille = 1000_u64;
     let mut throttles = Vec::new();
     for rounds in 0..100_000 {
@@ -395,9 +431,12 @@ fn throttling_waits_for_files_to_settle() {
 fn timeout_message_includes_measurements() {
     let never = PrecopyPolicy { timeout: ms(20_000), ..policy() };
     let files = simulate(&database(450 * MB, 100 * MB), never, FreezeTrigger::WhenReady).reason;
-    for word in
-        ["most of it is for files: 429.1 MiB", "the budget is 100 ms", "40 ms of it fixed", "downtimeBudget"]
-    {
+    for word in [
+        "most of it is for files: 429.1 MiB",
+        "the budget is 100 ms",
+        "40 ms of it fixed",
+        "downtimeBudget",
+    ] {
         assert!(files.contains(word), "{word}: {files}");
     }
     let task = Task::memory_only(1000 * MB, 500 * MB, 300 * MB, 118 * MB, true);
@@ -411,8 +450,12 @@ fn timeout_message_includes_measurements() {
 fn estimate_includes_file_scan_time() {
     let mut converge = PrecopyController::new(policy(), Some(100 * MB));
     let files = FileMeasurement { scan_time: ms(250), ..FileMeasurement::default() };
-    let measured =
-        RoundMeasurement { files, fixed: ms(40), dirtied_in: ms(300), ..RoundMeasurement::default() };
+    let measured = RoundMeasurement {
+        files,
+        fixed: ms(40),
+        dirtied_in: ms(300),
+        ..RoundMeasurement::default()
+    };
     let decision = converge.next(&measured, FreezeTrigger::WhenReady);
     assert_eq!((decision.converged, decision.estimate.freeze), (false, ms(290)));
     assert!(decision.estimate.is_mostly_files());
@@ -429,9 +472,14 @@ fn source_cancels_before_scheduler_deadline() {
     assert_eq!(within(true, Some(1_030_000)), ms(60_000), "the scheduler forces the freeze");
     assert_eq!(within(false, Some(2_000_000)), ms(60_000), "the leader's clock is ahead");
     assert_eq!(within(false, Some(900_000)), ms(15_000), "the leader's clock is behind");
-    let short = PrecopyPolicy { timeout: ms(4_000), ..policy() }.end_before(Some(1_004_000), 1_000_000, MB);
+    let short =
+        PrecopyPolicy { timeout: ms(4_000), ..policy() }.end_before(Some(1_004_000), 1_000_000, MB);
     assert_eq!(short.timeout, ms(3_000));
-    let slow = PrecopyPolicy { limit: Some(4 * MB), ..policy() }.end_before(Some(1_060_000), 1_000_000, MB);
+    let slow = PrecopyPolicy { limit: Some(4 * MB), ..policy() }.end_before(
+        Some(1_060_000),
+        1_000_000,
+        MB,
+    );
     assert_eq!(slow.timeout, ms(57_000));
 }
 

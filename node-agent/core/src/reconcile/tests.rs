@@ -1,12 +1,16 @@
-//! Scenario tests: given an assignment and an observed state, check the resulting actions and reports.
+//! Scenario tests: given an assignment and an observed state, check the resulting actions and
+//! reports.
+
+use dray_model::Epoch;
+use dray_model::migration::{
+    DirtyTracking, FreezeTrigger, MigrationParams, MigrationStats, Milestone,
+};
+use dray_model::spec::{MigrationMode, NodeLossPolicy, OnTimeout, Template};
+use dray_model::task::Exit;
 
 use super::*;
 use crate::observed::InstanceEvent;
 use crate::report::StatusReports;
-use dray_model::Epoch;
-use dray_model::migration::{DirtyTracking, FreezeTrigger, MigrationParams, MigrationStats, Milestone};
-use dray_model::spec::{MigrationMode, NodeLossPolicy, OnTimeout, Template};
-use dray_model::task::Exit;
 
 mod adopted;
 mod checkpoints;
@@ -16,7 +20,10 @@ mod postcopy;
 mod sidecars;
 
 fn template() -> Template {
-    serde_json::from_value(serde_json::json!({"containers": [{"name": "main", "image": "redis:7"}]})).unwrap()
+    serde_json::from_value(
+        serde_json::json!({"containers": [{"name": "main", "image": "redis:7"}]}),
+    )
+    .unwrap()
 }
 
 fn task(epoch: u64, desired: DesiredState) -> TaskAssignment {
@@ -142,11 +149,15 @@ fn source_sends_once_and_thaws_only_after_abort() {
     let alone = assignment(&[task(1, DesiredState::Run)], &[]);
     node.step(&alone);
     node.observe("redis-0@1", InstanceEvent::Started);
-    let reserved =
-        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Reserved)]);
+    let reserved = assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Reserved)],
+    );
     assert_eq!(node.step(&reserved), []);
-    let prepared =
-        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    let prepared = assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Prepared)],
+    );
     assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
     node.observe("redis-0@1", send_failed("no route", true));
     assert_eq!(node.step(&prepared), [], "must stay frozen until the migration is aborted");
@@ -163,8 +174,10 @@ fn source_is_removed_after_target_resumes() {
     let mut node = TestNode::default();
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Started);
-    let prepared =
-        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    let prepared = assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Prepared)],
+    );
     node.step(&prepared);
     node.observe("redis-0@1", InstanceEvent::Sent { stats: MigrationStats::default() });
     assert_eq!(node.milestone(&prepared), Some(Milestone::Frozen));
@@ -172,7 +185,10 @@ fn source_is_removed_after_target_resumes() {
     assert_eq!(node.milestone(&committed), None);
     assert_eq!(node.step(&committed), [InstanceAction::Retain]);
     let resumed = assignment(&[], &[migration(Side::Source, MigrationPhase::Resumed)]);
-    assert_eq!((node.milestone(&resumed), node.step(&resumed)), (None, vec![InstanceAction::Remove]));
+    assert_eq!(
+        (node.milestone(&resumed), node.step(&resumed)),
+        (None, vec![InstanceAction::Remove])
+    );
     node.observe("redis-0@1", InstanceEvent::Removed);
     assert_eq!(node.milestone(&resumed), Some(Milestone::Cleaned));
 }
@@ -189,8 +205,10 @@ fn target_holds_until_commit() {
     node.observe("redis-0@2", InstanceEvent::Restored { steps: vec![] });
     assert_eq!(node.step(&frozen), []);
     assert_eq!(node.milestone(&frozen), Some(Milestone::Restored));
-    let committed =
-        assignment(&[task(2, DesiredState::Run)], &[migration(Side::Target, MigrationPhase::Committed)]);
+    let committed = assignment(
+        &[task(2, DesiredState::Run)],
+        &[migration(Side::Target, MigrationPhase::Committed)],
+    );
     assert_eq!(node.step(&committed), [InstanceAction::Release]);
     node.observe("redis-0@2", InstanceEvent::Released { steps: vec![], freeze_us: 7 });
     assert_eq!(node.milestone(&committed), Some(Milestone::Resumed));
@@ -203,8 +221,9 @@ fn target_accepts_stream_only_from_source() {
     let reserved = assignment(&[], &[migration(Side::Target, MigrationPhase::Reserved)]);
     node.step(&reserved);
     let [source, other] = ["node-2", "node-3"].map(|name| name.parse().unwrap());
-    let may =
-        |node: &TestNode, from| waiting_instance(&reserved, &node.observed, MigrationId(1), from).is_some();
+    let may = |node: &TestNode, from| {
+        waiting_instance(&reserved, &node.observed, MigrationId(1), from).is_some()
+    };
     assert!(!may(&node, &source), "the target is not prepared yet");
     node.observe("redis-0@2", InstanceEvent::Prepared);
     assert_eq!((may(&node, &source), may(&node, &other)), (true, false));
@@ -227,7 +246,10 @@ fn exit_during_restore_fails_migration() {
     }
     let frozen = assignment(&[], &[migration(Side::Target, MigrationPhase::Frozen)]);
     let failure = "the container exited".into();
-    assert_eq!((node.milestone(&frozen), node.step(&frozen)), (Some(Milestone::Failed { failure }), vec![]));
+    assert_eq!(
+        (node.milestone(&frozen), node.step(&frozen)),
+        (Some(Milestone::Failed { failure }), vec![])
+    );
     assert_eq!(node.step(&assignment(&[], &[])), [InstanceAction::Remove]);
 }
 
@@ -301,8 +323,10 @@ fn exit_during_send_restarts_container() {
 #[test]
 fn restarted_target_reports_resumed() {
     let mut node = TestNode::default();
-    let committed =
-        assignment(&[task(2, DesiredState::Run)], &[migration(Side::Target, MigrationPhase::Committed)]);
+    let committed = assignment(
+        &[task(2, DesiredState::Run)],
+        &[migration(Side::Target, MigrationPhase::Committed)],
+    );
     for (adopted, expected) in [
         (InstanceStage::Running, Some(Milestone::Resumed)),
         // The source waits for this report, and a completed task never runs again.
@@ -341,7 +365,11 @@ fn exit_before_resume_event_is_not_lost() {
         node.observe("redis-0@1", exit(1));
         node.observe("redis-0@1", event);
         node.now_ms = 60_000;
-        assert_eq!(node.step(&run), [InstanceAction::Start(task(1, DesiredState::Run))], "{stage:?}");
+        assert_eq!(
+            node.step(&run),
+            [InstanceAction::Start(task(1, DesiredState::Run))],
+            "{stage:?}"
+        );
     }
 }
 
@@ -359,9 +387,10 @@ fn late_events_do_not_affect_restart() {
     node.observe("redis-0@1", exit(1));
     node.now_ms = 60_000;
     assert!(matches!(node.step(&run)[..], [InstanceAction::Start(_)]));
-    for late in
-        [InstanceEvent::Released { steps: vec![], freeze_us: 7 }, InstanceEvent::Restored { steps: vec![] }]
-    {
+    for late in [
+        InstanceEvent::Released { steps: vec![], freeze_us: 7 },
+        InstanceEvent::Restored { steps: vec![] },
+    ] {
         node.observe("redis-0@1", late);
         assert_eq!(node.step(&run), [], "one worker at a time");
     }
@@ -385,8 +414,10 @@ fn copying() -> (TestNode, Assignment) {
     let mut node = TestNode::default();
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Started);
-    let prepared =
-        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    let prepared = assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Prepared)],
+    );
     assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
     (node, prepared)
 }
@@ -409,7 +440,10 @@ fn abort_cancels_precopy_and_task_keeps_running() {
     assert_eq!(node.step(&alone), [], "the worker is canceled only once");
     node.observe("redis-0@1", send_failed("no longer wanted", false));
     assert_eq!(node.step(&alone), []);
-    assert_eq!(node.observed.instances[&"redis-0@1".parse().unwrap()].stage, InstanceStage::Running);
+    assert_eq!(
+        node.observed.instances[&"redis-0@1".parse().unwrap()].stage,
+        InstanceStage::Running
+    );
 }
 
 #[test]
@@ -431,8 +465,10 @@ fn migration_waits_until_memory_is_filled() {
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Filling);
     node.observe("redis-0@1", InstanceEvent::Released { steps: vec![], freeze_us: 7 });
-    let prepared =
-        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    let prepared = assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Prepared)],
+    );
     assert_eq!(node.step(&prepared), []);
     node.observe("redis-0@1", InstanceEvent::Filled);
     assert!(matches!(node.step(&prepared)[..], [InstanceAction::Send(_)]));
@@ -513,11 +549,17 @@ fn minor_steps_wait_only_beside_another_migration() {
     let can_wait = |phase, other_phase| {
         let own = [migration(Side::Source, phase)];
         let reports = StatusReports::new(&assignment(&[], &own), &ObservedState::default());
-        let other = MigrationAssignment { migration: MigrationId(2), ..migration(Side::Source, other_phase) };
+        let other = MigrationAssignment {
+            migration: MigrationId(2),
+            ..migration(Side::Source, other_phase)
+        };
         reports.can_wait(&StatusReports::default(), &assignment(&[], &[own[0].clone(), other]))
     };
 
     assert!(can_wait(MigrationPhase::Resumed, MigrationPhase::PreCopy));
     assert!(!can_wait(MigrationPhase::Resumed, MigrationPhase::Resumed));
-    assert!(!can_wait(MigrationPhase::PreCopy, MigrationPhase::PreCopy), "the container's loss is urgent");
+    assert!(
+        !can_wait(MigrationPhase::PreCopy, MigrationPhase::PreCopy),
+        "the container's loss is urgent"
+    );
 }

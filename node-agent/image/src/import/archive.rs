@@ -1,5 +1,5 @@
-//! The input of a container image import: an archive whose files are copied to a staging directory as it is
-//! streamed.
+//! The input of a container image import: an archive whose files are copied to a staging directory
+//! as it is streamed.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -13,28 +13,30 @@ use crate::digest::Blob;
 use crate::image::MAX_DOCUMENT_BYTES;
 use crate::stream::{Entry, each_entry, read_document};
 
-/// Maximum number of entries in a container image archive. Image archives hold a few files per layer, so a
-/// larger archive must be a plain root file system tar.
+/// Maximum number of entries in a container image archive. Image archives hold a few files per
+/// layer, so a larger archive must be a plain root file system tar.
 const MAX_ARCHIVE_ENTRIES: u64 = 100_000;
-/// Top-level directories that identify an archive as a plain root file system tar and not a container image.
+/// Top-level directories that identify an archive as a plain root file system tar and not a
+/// container image.
 const ROOT_DIRECTORIES: [&str; 7] = ["bin", "lib", "opt", "sbin", "srv", "usr", "var"];
-/// Maximum number of symlinks or hard links followed within an image archive. Real archives need one step, so
-/// more indicates a loop.
+/// Maximum number of symlinks or hard links followed within an image archive. Real archives need
+/// one step, so more indicates a loop.
 const MAX_LINK_STEPS: usize = 4;
 
-/// The entries of an image archive by path. All of its files are already in the import's staging directory.
+/// The entries of an image archive by path. All of its files are already in the import's staging
+/// directory.
 pub(crate) struct ImageArchive(BTreeMap<String, ArchiveEntry>);
 
-/// An entry of a container image archive: a file, already copied to the staging directory, or a link to
-/// another entry.
+/// An entry of a container image archive: a file, already copied to the staging directory, or a
+/// link to another entry.
 enum ArchiveEntry {
     File(Blob),
     Link(String),
 }
 
 impl ImageArchive {
-    /// Reads a possibly compressed image archive to the end and copies its files to the import's staging
-    /// directory.
+    /// Reads a possibly compressed image archive to the end and copies its files to the import's
+    /// staging directory.
     pub(crate) fn read(reader: impl Read, staging: &mut Staging<'_>) -> Result<Self, ImportError> {
         let (_, reader) = decompress(reader).map_err(ImportError::Archive)?;
         let mut items = BTreeMap::new();
@@ -55,8 +57,8 @@ impl ImageArchive {
         Ok(Self(items))
     }
 
-    /// Returns the file at `path` as a blob in the staging directory, following links. Returns `None` if it
-    /// doesn't exist.
+    /// Returns the file at `path` as a blob in the staging directory, following links. Returns
+    /// `None` if it doesn't exist.
     pub(crate) fn find(&self, path: &str) -> Option<Blob> {
         let mut path = clean_path(path);
         for _ in 0..MAX_LINK_STEPS {
@@ -88,7 +90,8 @@ pub(crate) fn parse_document<T: DeserializeOwned>(
         .open(&blob.digest)
         .and_then(|file| read_document(file, MAX_DOCUMENT_BYTES))
         .map_err(|cause| ImportError::Entry { entry: path.to_owned(), cause })?;
-    serde_json::from_slice(&bytes).map_err(|cause| ImportError::Document { path: path.to_owned(), cause })
+    serde_json::from_slice(&bytes)
+        .map_err(|cause| ImportError::Document { path: path.to_owned(), cause })
 }
 
 fn stage_entry(
@@ -114,10 +117,15 @@ fn stage_entry(
     })
 }
 
-/// Resolves a symlink's target to a path within the archive. Purely lexical, with no file system access.
+/// Resolves a symlink's target to a path within the archive. Purely lexical, with no file system
+/// access.
 fn resolve_link(link: &str, target: &str) -> String {
     let parent = link.rsplit_once('/').map_or("", |(parent, _)| parent);
-    if target.starts_with('/') { clean_path(target) } else { clean_path(&format!("{parent}/{target}")) }
+    if target.starts_with('/') {
+        clean_path(target)
+    } else {
+        clean_path(&format!("{parent}/{target}"))
+    }
 }
 
 /// Normalizes a path by resolving empty, `.` and `..` components. `..` never leaves the root.

@@ -12,8 +12,8 @@ use crate::reference::ImageReference;
 use crate::store::ImageStore;
 use crate::stream::HashingReader;
 
-/// Options for creating a container image like `docker commit`: its name, and the history entry for its new
-/// layer.
+/// Options for creating a container image like `docker commit`: its name, and the history entry for
+/// its new layer.
 #[derive(Clone, Debug)]
 pub struct CommitOptions {
     /// The new container image's name.
@@ -27,28 +27,33 @@ pub struct CommitOptions {
 }
 
 impl ImageStore {
-    /// Creates a container image from `base` plus `layer`, an uncompressed tar. The new image inherits the
-    /// command, environment and user of `base`.
+    /// Creates a container image from `base` plus `layer`, an uncompressed tar. The new image
+    /// inherits the command, environment and user of `base`.
     pub fn commit(
         &self,
         base: &Image,
         layer: impl Read,
         commit: &CommitOptions,
     ) -> Result<ImportedImage, ImportError> {
-        let mut staging =
-            Staging::begin(self, ImportOptions::default().max_bytes).map_err(ImportError::Staging)?;
+        let mut staging = Staging::begin(self, ImportOptions::default().max_bytes)
+            .map_err(ImportError::Staging)?;
         let mut plain = HashingReader::new(layer);
         let layer = staging
             .add(GzEncoder::new(&mut plain, flate2::Compression::fast()))
             .map_err(ImportError::Archive)?;
         let old = staging.open(&base.config_blob.digest).map_err(ImportError::Staging)?;
-        let mut configuration = serde_json::from_reader(std::io::BufReader::new(old))
-            .map_err(|cause| ImportError::Document { path: base.config_blob.digest.to_string(), cause })?;
+        let mut configuration =
+            serde_json::from_reader(std::io::BufReader::new(old)).map_err(|cause| {
+                ImportError::Document { path: base.config_blob.digest.to_string(), cause }
+            })?;
         add_layer(&mut configuration, &plain.finish().0, commit);
         let config = stage_json(&configuration, &mut staging)?;
-        let layers: Vec<_> = base.layers.iter().map(|old| old.blob.clone()).chain([layer]).collect();
+        let layers: Vec<_> =
+            base.layers.iter().map(|old| old.blob.clone()).chain([layer]).collect();
         let manifest = docker::write_manifest(&config, &layers, &mut staging)?;
-        Ok(self.publish(staging, vec![(commit.reference.clone(), manifest)], &base.architecture)?.remove(0))
+        Ok(self
+            .publish(staging, vec![(commit.reference.clone(), manifest)], &base.architecture)?
+            .remove(0))
     }
 }
 

@@ -1,7 +1,8 @@
-//! Reads `docker save` archives, whose `manifest.json` lists the paths of each image's config and layers.
+//! Reads `docker save` archives, whose `manifest.json` lists the paths of each image's config and
+//! layers.
 //!
-//! Before version 25, Docker wrote only this format. Newer versions write `manifest.json` alongside an OCI
-//! layout. The format has no OCI manifest, so the import generates one.
+//! Before version 25, Docker wrote only this format. Newer versions write `manifest.json` alongside
+//! an OCI layout. The format has no OCI manifest, so the import generates one.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,8 @@ struct SavedImage {
     layers: Vec<String>,
 }
 
-/// Returns all container images in a `docker save` archive, or `None` if `archive` is not such an archive.
+/// Returns all container images in a `docker save` archive, or `None` if `archive` is not such an
+/// archive.
 pub(super) fn find_images(
     archive: &ImageArchive,
     staging: &mut Staging<'_>,
@@ -36,8 +38,9 @@ pub(super) fn find_images(
     };
     let mut candidates = Vec::new();
     for image in images {
-        let require =
-            |path: &String| archive.find(path).ok_or_else(|| ImportError::Missing { path: path.clone() });
+        let require = |path: &String| {
+            archive.find(path).ok_or_else(|| ImportError::Missing { path: path.clone() })
+        };
         let config = require(&image.config)?;
         let layers = image.layers.iter().map(require).collect::<Result<Vec<_>, _>>()?;
         let manifest = write_manifest(&config, &layers, staging)?;
@@ -46,7 +49,8 @@ pub(super) fn find_images(
     Ok(Some(candidates))
 }
 
-/// Returns Docker's image names by config digest, for an OCI layout that also has a `manifest.json`.
+/// Returns Docker's image names by config digest, for an OCI layout that also has a
+/// `manifest.json`.
 pub(super) fn names_by_config(
     archive: &ImageArchive,
     staging: &Staging<'_>,
@@ -61,8 +65,8 @@ pub(super) fn names_by_config(
     Ok(names)
 }
 
-/// Generates an OCI manifest for an image config and layers, and writes it next to them in the import's
-/// staging directory.
+/// Generates an OCI manifest for an image config and layers, and writes it next to them in the
+/// import's staging directory.
 pub(super) fn write_manifest(
     config: &Blob,
     layers: &[Blob],

@@ -10,7 +10,8 @@ use crate::store::StoreError;
 /// An error importing a container image. A failed import leaves nothing visible in the image store.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// The image store's staging directory is unusable, for example because it is full or not writable.
+    /// The image store's staging directory is unusable, for example because it is full or not
+    /// writable.
     #[error("failed to write the imported image to the temporary directory of the image store")]
     Staging(#[source] io::Error),
     /// The container image archive is unreadable or truncated.
@@ -25,7 +26,10 @@ pub enum ImportError {
         cause: io::Error,
     },
     /// The input of the image import is neither an OCI layout nor a Docker archive.
-    #[error("not an image: the archive has neither index.json (OCI layout) nor manifest.json (docker save)")]
+    #[error(
+        "not an image: the archive has neither index.json (OCI layout) nor manifest.json (docker \
+         save)"
+    )]
     NotAnImage,
     /// An OCI manifest or index references a file that is not in the image archive.
     #[error("`{path}` not found in the image archive")]
@@ -38,7 +42,9 @@ pub enum ImportError {
         actual: Digest,
     },
     /// A blob's size doesn't match its OCI descriptor.
-    #[error("size mismatch: `{entry}` in the image archive has {actual} bytes, expected {expected}")]
+    #[error(
+        "size mismatch: `{entry}` in the image archive has {actual} bytes, expected {expected}"
+    )]
     WrongSize {
         /// Path of the blob in the container image archive.
         entry: String,

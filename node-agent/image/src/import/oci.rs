@@ -1,5 +1,5 @@
-//! Reads the OCI image layout (`index.json` and `blobs/sha256/`), as written by Docker 25+, skopeo, buildah
-//! and Dray.
+//! Reads the OCI image layout (`index.json` and `blobs/sha256/`), as written by Docker 25+, skopeo,
+//! buildah and Dray.
 
 use serde::Deserialize;
 
@@ -12,7 +12,8 @@ use crate::manifest::{Descriptor, ManifestOrIndex};
 const MAX_DEPTH: usize = 4;
 /// The annotation in which `docker save` and containerd store the full image name.
 const FULL_NAME: &str = "io.containerd.image.name";
-/// The OCI annotation that holds either a full image name or only a tag, depending on the tool that wrote it.
+/// The OCI annotation that holds either a full image name or only a tag, depending on the tool that
+/// wrote it.
 pub(crate) const REF_NAME: &str = "org.opencontainers.image.ref.name";
 
 /// The subset of an OCI image index that is needed to select a manifest.
@@ -21,8 +22,8 @@ struct Index {
     manifests: Vec<Descriptor>,
 }
 
-/// Returns the container images for `architecture` in an OCI layout, or `None` if `archive` is not an OCI
-/// layout.
+/// Returns the container images for `architecture` in an OCI layout, or `None` if `archive` is not
+/// an OCI layout.
 pub(super) fn find_images(
     archive: &ImageArchive,
     staging: &Staging<'_>,
@@ -53,7 +54,8 @@ struct Reader<'r> {
 }
 
 impl Reader<'_> {
-    /// Resolves an OCI descriptor to the image manifest and config digests for the requested architecture.
+    /// Resolves an OCI descriptor to the image manifest and config digests for the requested
+    /// architecture.
     fn resolve(
         &self,
         descriptor: &Descriptor,
@@ -63,14 +65,15 @@ impl Reader<'_> {
             return Err(ImportError::Depth { digest: descriptor.digest.clone() });
         }
         let platform = descriptor.platform.as_ref();
-        if platform
-            .is_some_and(|platform| platform.os != "linux" || platform.architecture != self.architecture)
-        {
+        if platform.is_some_and(|platform| {
+            platform.os != "linux" || platform.architecture != self.architecture
+        }) {
             return Ok(None);
         }
         let blob = self.verified(&descriptor.digest, Some(descriptor.size))?;
         // Media types vary between image tools, so tell a manifest from an index by its fields.
-        let document: ManifestOrIndex = parse_document(&blob_path(&blob.digest), &blob, self.staging)?;
+        let document: ManifestOrIndex =
+            parse_document(&blob_path(&blob.digest), &blob, self.staging)?;
         if let Some(config) = document.config {
             return Ok(Some((blob.digest, config.digest)));
         }
@@ -82,8 +85,8 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Verifies an image manifest's config and layers. The archive may omit blobs that the image store already
-    /// has.
+    /// Verifies an image manifest's config and layers. The archive may omit blobs that the image
+    /// store already has.
     fn verify_blobs(&self, manifest: &Digest) -> Result<(), ImportError> {
         #[derive(Deserialize)]
         struct Manifest {
@@ -101,10 +104,12 @@ impl Reader<'_> {
     /// Finds a blob, and checks that it has the given digest and size.
     fn verified(&self, digest: &Digest, size: Option<u64>) -> Result<Blob, ImportError> {
         let path = blob_path(digest);
-        let known =
-            self.staging.find(digest).map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
-        // Prefer the archive's copy, so that a corrupt archive is rejected even by a node that already has
-        // the blob.
+        let known = self
+            .staging
+            .find(digest)
+            .map_err(|cause| ImportError::Entry { entry: path.clone(), cause })?;
+        // Prefer the archive's copy, so that a corrupt archive is rejected even by a node that
+        // already has the blob.
         let blob = self.archive.find(&path).or(known);
         let blob = blob.ok_or(ImportError::Missing { path: path.clone() })?;
         if blob.digest != *digest {
@@ -120,10 +125,15 @@ impl Reader<'_> {
 }
 
 fn names(descriptor: &Descriptor) -> Vec<String> {
-    let annotation = |key| descriptor.annotations.as_ref().and_then(|annotations| annotations.get(key));
+    let annotation =
+        |key| descriptor.annotations.as_ref().and_then(|annotations| annotations.get(key));
     // A value without a separator is only a tag, which can't serve as an image name.
     let full = |name: &&String| name.contains([':', '/', '@']);
-    annotation(FULL_NAME).or_else(|| annotation(REF_NAME).filter(full)).into_iter().cloned().collect()
+    annotation(FULL_NAME)
+        .or_else(|| annotation(REF_NAME).filter(full))
+        .into_iter()
+        .cloned()
+        .collect()
 }
 
 fn blob_path(digest: &Digest) -> String {

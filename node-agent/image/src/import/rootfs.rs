@@ -10,8 +10,8 @@ use crate::config::ImageConfig;
 use crate::digest::{Blob, Digest};
 use crate::stream::{HashingReader, LimitedReader};
 
-/// Writes a root file system tar to the import's staging directory as an image layer, together with a
-/// generated config and manifest. Returns the manifest's digest.
+/// Writes a root file system tar to the import's staging directory as an image layer, together with
+/// a generated config and manifest. Returns the manifest's digest.
 pub(super) fn build_image(
     reader: impl Read,
     config: &ImageConfig,
@@ -19,7 +19,8 @@ pub(super) fn build_image(
     staging: &mut Staging<'_>,
 ) -> Result<Digest, ImportError> {
     let layer = staging.add(reader).map_err(ImportError::Archive)?;
-    let diff_id = uncompressed_digest(&layer, options.max_bytes, staging).map_err(ImportError::Archive)?;
+    let diff_id =
+        uncompressed_digest(&layer, options.max_bytes, staging).map_err(ImportError::Archive)?;
     let configuration = json!({
         "architecture": options.architecture,
         "os": "linux",

@@ -1,17 +1,17 @@
-//! The staging area that holds the blobs of a container image import until the whole import has been
-//! verified.
+//! The staging area that holds the blobs of a container image import until the whole import has
+//! been verified.
 //!
 //! Staged blobs live in a directory under `tmp/` that is removed when the import succeeds or fails.
-//! [`Staging::commit`] moves the selected blobs into the store, where they remain eligible for garbage
-//! collection until an image that uses them is named.
+//! [`Staging::commit`] moves the selected blobs into the store, where they remain eligible for
+//! garbage collection until an image that uses them is named.
 
-use crate::digest::{Blob, Digest};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read};
 
 use tempfile::{NamedTempFile, TempDir};
 
+use crate::digest::{Blob, Digest};
 use crate::durable;
 use crate::store::ImageStore;
 use crate::stream::{HashingReader, LimitedReader};
@@ -27,7 +27,8 @@ pub(crate) struct Staging<'s> {
 }
 
 impl<'s> Staging<'s> {
-    /// Creates the staging directory for a container image import, which may hold up to `max_bytes`.
+    /// Creates the staging directory for a container image import, which may hold up to
+    /// `max_bytes`.
     pub(crate) fn begin(store: &'s ImageStore, max_bytes: u64) -> io::Result<Self> {
         let lock = store.lock_shared()?;
         let dir = TempDir::with_prefix_in("import-", store.tmp_dir())?;
@@ -37,8 +38,10 @@ impl<'s> Staging<'s> {
     /// Writes the reader's entire content to the import's staging directory as a blob.
     pub(crate) fn add(&mut self, reader: impl Read) -> io::Result<Blob> {
         let mut file = NamedTempFile::new_in(self.dir.path())?;
-        let mut reader =
-            HashingReader::new(LimitedReader::new(self.store.reserve.guard(reader), self.bytes_left));
+        let mut reader = HashingReader::new(LimitedReader::new(
+            self.store.reserve.guard(reader),
+            self.bytes_left,
+        ));
         io::copy(&mut reader, &mut file)?;
         let (digest, size) = reader.finish();
         self.bytes_left -= size;
@@ -47,7 +50,8 @@ impl<'s> Staging<'s> {
         Ok(Blob { digest, size })
     }
 
-    /// Looks up a blob by digest, first in the import's staging directory and then in the image store.
+    /// Looks up a blob by digest, first in the import's staging directory and then in the image
+    /// store.
     pub(crate) fn find(&self, digest: &Digest) -> io::Result<Option<Blob>> {
         let size = match self.sizes.get(digest) {
             Some(size) => *size,
@@ -70,7 +74,10 @@ impl<'s> Staging<'s> {
     }
 
     /// Durably moves the given blobs from the import's staging directory into the image store.
-    pub(crate) fn commit<'d>(&mut self, digests: impl IntoIterator<Item = &'d Digest>) -> io::Result<()> {
+    pub(crate) fn commit<'d>(
+        &mut self,
+        digests: impl IntoIterator<Item = &'d Digest>,
+    ) -> io::Result<()> {
         for digest in digests {
             if self.sizes.remove(digest).is_none() {
                 continue;

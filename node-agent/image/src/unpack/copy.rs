@@ -1,5 +1,5 @@
-//! Copies a directory out of a container image. The files pass through a tar stream, so they get the same
-//! safety checks as an unpacked layer.
+//! Copies a directory out of a container image. The files pass through a tar stream, so they get
+//! the same safety checks as an unpacked layer.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -10,8 +10,9 @@ use super::{LayerError, UnpackLimits, layer};
 use crate::files::ImageFiles;
 
 impl ImageFiles<'_> {
-    /// Copies the contents, owner and mode of the container image's directory `from` to the directory `to`.
-    /// Does nothing if the image has no such directory. `to` must have no concurrent writers.
+    /// Copies the contents, owner and mode of the container image's directory `from` to the
+    /// directory `to`. Does nothing if the image has no such directory. `to` must have no
+    /// concurrent writers.
     pub fn copy_directory(&self, from: &Path, to: &Path) -> Result<(), LayerError> {
         if !self.metadata(from).is_some_and(|found| found.is_dir()) {
             return Ok(());

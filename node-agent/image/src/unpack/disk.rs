@@ -1,5 +1,5 @@
-//! Gives each unpacked layer a file system of its own, in which its files have the same inode numbers
-//! on every node.
+//! Gives each unpacked layer a file system of its own, in which its files have the same inode
+//! numbers on every node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -43,12 +43,15 @@ impl ImageStore {
     /// Returns the [`inode_checksum`] of each mounted layer.
     pub fn inode_checksums(&self) -> io::Result<BTreeSet<u64>> {
         let layers = std::fs::read_dir(self.layers_dir())?.flatten();
-        Ok(layers.filter_map(|layer| inode_checksum(&LayerDisk::at(layer.path()).files()).ok()).collect())
+        Ok(layers
+            .filter_map(|layer| inode_checksum(&LayerDisk::at(layer.path()).files()).ok())
+            .collect())
     }
 
     /// Creates the empty layer that will be known by `name`.
     pub(super) fn new_layer(&self, name: &Digest, limits: &UnpackLimits) -> io::Result<NewLayer> {
-        // The layer's files reach the node's disk with a delay, so only its size protects the reserve.
+        // The layer's files reach the node's disk with a delay, so only its size protects the
+        // reserve.
         self.reserve.check()?;
         let available_bytes = self.reserve.free_bytes()?.saturating_sub(self.reserve.bytes);
         let overhead_bytes = limits.max_entries.saturating_mul(ENTRY_OVERHEAD_BYTES);

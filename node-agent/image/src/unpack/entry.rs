@@ -16,8 +16,8 @@ const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// An error unpacking one entry of an image layer's tar archive.
 #[derive(Debug, thiserror::Error)]
 pub enum EntryError {
-    /// A tar entry points outside the image layer: it has `..` in its path or hard link target, or is a
-    /// whiteout of `.` or `..`.
+    /// A tar entry points outside the image layer: it has `..` in its path or hard link target, or
+    /// is a whiteout of `.` or `..`.
     #[error("the tar entry's path escapes the layer root")]
     Outside,
     /// The tar entry type is not allowed in a container image layer.
@@ -61,8 +61,8 @@ pub(super) struct EntryMetadata {
     pub(super) xattrs: Vec<(OsString, Vec<u8>)>,
 }
 
-/// Converts a tar entry's path to a path relative to the image layer's root. A leading `/` is ignored, and
-/// `..` is rejected.
+/// Converts a tar entry's path to a path relative to the image layer's root. A leading `/` is
+/// ignored, and `..` is rejected.
 pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
     let mut path = PathBuf::new();
     for component in Path::new(std::ffi::OsStr::from_bytes(bytes)).components() {
@@ -78,16 +78,24 @@ pub(super) fn relative_path(bytes: &[u8]) -> Result<PathBuf, EntryError> {
 /// Determines the kind of file that a tar entry creates.
 pub(super) fn read_kind(entry: &tar::Entry<'_, impl Read>) -> Result<EntryKind, EntryError> {
     let header = entry.header();
-    let link =
-        || entry.link_name_bytes().filter(|name| !name.is_empty()).ok_or(EntryError::Field { field: "link" });
+    let link = || {
+        entry
+            .link_name_bytes()
+            .filter(|name| !name.is_empty())
+            .ok_or(EntryError::Field { field: "link" })
+    };
     Ok(match header.entry_type() {
         EntryType::Directory => EntryKind::Directory,
         // Old archives mark a directory only by a trailing slash.
-        EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => EntryKind::Directory,
+        EntryType::Regular if entry.size() == 0 && entry.path_bytes().ends_with(b"/") => {
+            EntryKind::Directory
+        }
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             EntryKind::File { size: entry.size() }
         }
-        EntryType::Symlink => EntryKind::Symlink { target: std::ffi::OsStr::from_bytes(&link()?).to_owned() },
+        EntryType::Symlink => {
+            EntryKind::Symlink { target: std::ffi::OsStr::from_bytes(&link()?).to_owned() }
+        }
         EntryType::Link => EntryKind::HardLink { target: relative_path(&link()?)? },
         EntryType::Char => special(FileType::CharacterDevice, header)?,
         EntryType::Block => special(FileType::BlockDevice, header)?,
@@ -104,7 +112,10 @@ fn special(kind: FileType, header: &Header) -> Result<EntryKind, EntryError> {
 }
 
 /// Reads a tar entry's metadata from its header and PAX records. PAX records take precedence.
-pub(super) fn read_metadata(header: &Header, records: &PaxRecords<'_>) -> Result<EntryMetadata, EntryError> {
+pub(super) fn read_metadata(
+    header: &Header,
+    records: &PaxRecords<'_>,
+) -> Result<EntryMetadata, EntryError> {
     let xattr = |(key, value): (&[u8], &[u8])| {
         let name = key.strip_prefix(XATTR_PREFIX).filter(|name| accepted_xattr(name))?;
         Some((std::ffi::OsStr::from_bytes(name).to_owned(), value.to_owned()))
@@ -119,7 +130,8 @@ pub(super) fn read_metadata(header: &Header, records: &PaxRecords<'_>) -> Result
     })
 }
 
-/// Returns a numeric tar header field, treating a blank one as zero because some tools write zero that way.
+/// Returns a numeric tar header field, treating a blank one as zero because some tools write zero
+/// that way.
 fn or_zero(field: &[u8], value: io::Result<u64>) -> Option<u64> {
     value.ok().or_else(|| field.iter().all(|byte| matches!(byte, 0 | b' ')).then_some(0))
 }
@@ -136,15 +148,22 @@ fn modified(header: &Header, records: &PaxRecords<'_>) -> Option<Timespec> {
 }
 
 /// Reads a UID or GID. Rejects `u32::MAX`, which chown(2) interprets as "leave unchanged".
-fn id(in_header: Option<u64>, records: &PaxRecords<'_>, field: &'static str) -> Result<u32, EntryError> {
+fn id(
+    in_header: Option<u64>,
+    records: &PaxRecords<'_>,
+    field: &'static str,
+) -> Result<u32, EntryError> {
     let id = records.get(field).map_or(in_header, number).and_then(|id| u32::try_from(id).ok());
     id.filter(|id| *id != u32::MAX).ok_or(EntryError::Field { field })
 }
 
-/// Whether an xattr from a container image is applied when unpacking. `trusted.overlay.*` would let an image
-/// redirect overlayfs to other paths, and `security.selinux` and similar attributes belong to the host.
+/// Whether an xattr from a container image is applied when unpacking. `trusted.overlay.*` would let
+/// an image redirect overlayfs to other paths, and `security.selinux` and similar attributes belong
+/// to the host.
 fn accepted_xattr(name: &[u8]) -> bool {
-    name == b"security.capability" || name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_")
+    name == b"security.capability"
+        || name.starts_with(b"user.")
+        || name.starts_with(b"system.posix_acl_")
 }
 
 /// Parses a PAX timestamp: decimal seconds, possibly negative or fractional.
@@ -167,9 +186,13 @@ mod tests {
 
     #[test]
     fn paths_stay_inside() {
-        for (path, expected) in
-            [("./a/b", "a/b"), ("/etc/x", "etc/x"), ("a//b/", "a/b"), ("./", ""), ("a/...", "a/...")]
-        {
+        for (path, expected) in [
+            ("./a/b", "a/b"),
+            ("/etc/x", "etc/x"),
+            ("a//b/", "a/b"),
+            ("./", ""),
+            ("a/...", "a/..."),
+        ] {
             assert_eq!(relative_path(path.as_bytes()).expect(path), Path::new(expected));
         }
         for path in ["..", "../a", "a/../../b", "a/..", "/.."] {
@@ -196,6 +219,8 @@ mod tests {
     #[test]
     fn rejects_host_controlled_xattrs() {
         assert!(accepted_xattr(b"user.note") && accepted_xattr(b"security.capability"));
-        assert!(!accepted_xattr(b"trusted.overlay.redirect") && !accepted_xattr(b"security.selinux"));
+        assert!(
+            !accepted_xattr(b"trusted.overlay.redirect") && !accepted_xattr(b"security.selinux")
+        );
     }
 }

@@ -15,8 +15,13 @@ const OPAQUE_MARK: &[u8] = b".wh..wh..opq";
 const AUFS_PREFIX: &[u8] = b".wh..wh.";
 const WHITEOUT_PREFIX: &[u8] = b".wh.";
 
-/// Unpacks an uncompressed image layer into the empty directory `root`, and reads the tar archive to its end.
-pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> Result<(), LayerError> {
+/// Unpacks an uncompressed image layer into the empty directory `root`, and reads the tar archive
+/// to its end.
+pub(super) fn unpack(
+    reader: impl Read,
+    root: &Path,
+    limits: &UnpackLimits,
+) -> Result<(), LayerError> {
     let tree = LayerTree::new(root).map_err(LayerError::Prepare)?;
     let mut unpacker = Unpacker { tree, bytes_left: limits.max_bytes };
     each_entry(reader, limits.max_entries, LayerError::Archive, |entry, headers| {
@@ -29,29 +34,37 @@ pub(super) fn unpack(reader: impl Read, root: &Path, limits: &UnpackLimits) -> R
     unpacker.tree.finish().map_err(LayerError::Publish)
 }
 
-/// Whether the error only means that an image layer's tar lacks its final padding. Some image builders end a
-/// layer right after its last file, and other container engines accept that. A truncated file fails earlier
-/// with a different error.
+/// Whether the error only means that an image layer's tar lacks its final padding. Some image
+/// builders end a layer right after its last file, and other container engines accept that. A
+/// truncated file fails earlier with a different error.
 fn lacks_padding(error: &LayerError) -> bool {
     matches!(error, LayerError::Archive(cause) if cause.to_string() == "unexpected EOF during skip")
 }
 
 struct Unpacker {
     tree: LayerTree,
-    /// Bytes of file content that may still be unpacked from this image layer. Tracked separately from the
-    /// archive size, because sparse files can be larger than their tar entries.
+    /// Bytes of file content that may still be unpacked from this image layer. Tracked separately
+    /// from the archive size, because sparse files can be larger than their tar entries.
     bytes_left: u64,
 }
 
 impl Unpacker {
-    fn apply<R: Read>(&mut self, entry: &mut Entry<'_, R>, headers: &[u8]) -> Result<(), EntryError> {
+    fn apply<R: Read>(
+        &mut self,
+        entry: &mut Entry<'_, R>,
+        headers: &[u8],
+    ) -> Result<(), EntryError> {
         let records = PaxRecords::from_headers(headers).map_err(EntryError::Header)?;
         let recorded = records.get("GNU.sparse.name").or_else(|| records.get("path"));
         let path = relative_path(recorded.unwrap_or(&entry.path_bytes()))?;
         let name = path.file_name().unwrap_or_default().as_bytes();
         if name == OPAQUE_MARK {
-            let location = self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
-            return self.tree.opaque_parent(&location).map_err(io_error("make the directory opaque"));
+            let location =
+                self.tree.locate(&path).map_err(io_error("resolve the parent directory"))?;
+            return self
+                .tree
+                .opaque_parent(&location)
+                .map_err(io_error("make the directory opaque"));
         }
         if name.starts_with(AUFS_PREFIX) {
             return Ok(());
@@ -91,7 +104,9 @@ impl Unpacker {
             }
             EntryKind::File { size } => self.write_file(&location, *size, entry, records)?,
             EntryKind::Symlink { target } => {
-                self.tree.symlink(&location, target).map_err(io_error("create the symbolic link"))?;
+                self.tree
+                    .symlink(&location, target)
+                    .map_err(io_error("create the symbolic link"))?;
             }
             EntryKind::Special { kind, device } => {
                 self.tree
@@ -102,7 +117,9 @@ impl Unpacker {
             EntryKind::HardLink { target } => return self.link(&location, target),
         }
         let is_symlink = matches!(node, EntryKind::Symlink { .. });
-        location.set_metadata(&metadata, is_symlink).map_err(io_error("set owner, mode and attributes"))?;
+        location
+            .set_metadata(&metadata, is_symlink)
+            .map_err(io_error("set owner, mode and attributes"))?;
         location.set_time(metadata.modified).map_err(io_error("set the modification time"))
     }
 
@@ -117,7 +134,9 @@ impl Unpacker {
         let has_holes = entry.header().entry_type().is_gnu_sparse();
         let mut content = LimitedReader::new(entry, self.bytes_left);
         let written = match sparse::pax_size(records) {
-            Some(size) => sparse::write_segments(&mut content, records, size, &mut file).map(|()| expected),
+            Some(size) => {
+                sparse::write_segments(&mut content, records, size, &mut file).map(|()| expected)
+            }
             None if has_holes => sparse::write_without_zeros(&mut content, &file),
             None => io::copy(&mut content, &mut file),
         };
@@ -127,7 +146,8 @@ impl Unpacker {
     }
 
     fn link(&mut self, location: &TreeLocation, target: &Path) -> Result<(), EntryError> {
-        let target = self.tree.locate_existing(target).map_err(io_error("resolve the hard link target"))?;
+        let target =
+            self.tree.locate_existing(target).map_err(io_error("resolve the hard link target"))?;
         self.tree.hard_link(location, &target).map_err(io_error("create the hard link"))
     }
 }
@@ -150,7 +170,11 @@ mod tests {
         for (content, is_whole) in [("hello", true), ("hell", false)] {
             let layer = header.as_bytes().chain(content.as_bytes());
             let dir = tempfile::tempdir().unwrap();
-            assert_eq!(unpack(layer, dir.path(), &UnpackLimits::default()).is_ok(), is_whole, "{content}");
+            assert_eq!(
+                unpack(layer, dir.path(), &UnpackLimits::default()).is_ok(),
+                is_whole,
+                "{content}"
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Writes sparse files, preserving their holes. The four formats are described in the GNU tar manual,
-//! "Storing Sparse Files".
+//! Writes sparse files, preserving their holes. The four formats are described in the GNU tar
+//! manual, "Storing Sparse Files".
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -9,16 +9,18 @@ use crate::pax::{BLOCK_BYTES, PaxRecords, number};
 
 /// An all-zero file system block, which can be left as a hole.
 const ZEROS: [u8; 4096] = [0; 4096];
-/// Maximum size of a sparse file's map of data segments, in tar blocks (8 MiB), because the map is held in
-/// memory.
+/// Maximum size of a sparse file's map of data segments, in tar blocks (8 MiB), because the map is
+/// held in memory.
 const MAP_BLOCKS_MAX: usize = 16_384;
 
-/// Returns the file's logical size including holes, if the tar entry is sparse in one of the PAX formats.
+/// Returns the file's logical size including holes, if the tar entry is sparse in one of the PAX
+/// formats.
 pub(super) fn pax_size(records: &PaxRecords<'_>) -> Option<u64> {
     number(records.get("GNU.sparse.realsize").or_else(|| records.get("GNU.sparse.size"))?)
 }
 
-/// Writes a PAX-format sparse file, whose archive content is only the data segments between the holes.
+/// Writes a PAX-format sparse file, whose archive content is only the data segments between the
+/// holes.
 pub(super) fn write_segments(
     content: &mut impl Read,
     records: &PaxRecords<'_>,
@@ -33,7 +35,10 @@ pub(super) fn write_segments(
     let mut end = 0;
     for part in map.chunks(2) {
         let &[offset, length] = part else { return Err(malformed()) };
-        end = offset.checked_add(length).filter(|to| offset >= end && *to <= size).ok_or_else(malformed)?;
+        end = offset
+            .checked_add(length)
+            .filter(|to| offset >= end && *to <= size)
+            .ok_or_else(malformed)?;
         file.seek(SeekFrom::Start(offset))?;
         if io::copy(&mut content.take(length), file)? != length {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -42,8 +47,8 @@ pub(super) fn write_segments(
     file.set_len(size)
 }
 
-/// Writes a sparse file in the old GNU format, whose holes the `tar` crate expands to zeros. Returns the
-/// file's size.
+/// Writes a sparse file in the old GNU format, whose holes the `tar` crate expands to zeros.
+/// Returns the file's size.
 pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::Result<u64> {
     let mut buffer = vec![0; 16 * ZEROS.len()];
     let mut size = 0;
@@ -61,16 +66,16 @@ pub(super) fn write_without_zeros(content: &mut impl Read, file: &File) -> io::R
     }
 }
 
-/// Reads the sparse map (offset and length of each segment) from PAX records. Format 0.0 has one record per
-/// number, and format 0.1 has a single list.
+/// Reads the sparse map (offset and length of each segment) from PAX records. Format 0.0 has one
+/// record per number, and format 0.1 has a single list.
 fn recorded_map(records: &PaxRecords<'_>) -> Option<Vec<u64>> {
     let keys: [&[u8]; 3] = [b"GNU.sparse.offset", b"GNU.sparse.numbytes", b"GNU.sparse.map"];
     let lists = records.iter().filter(|(key, list)| keys.contains(key) && !list.is_empty());
     lists.flat_map(|(_, list)| list.split(|byte| *byte == b',')).map(number).collect()
 }
 
-/// Reads a sparse file's segment map in GNU tar's format 1.0 from the start of the tar entry's content: the
-/// segment count, then each offset and length, one number per line.
+/// Reads a sparse file's segment map in GNU tar's format 1.0 from the start of the tar entry's
+/// content: the segment count, then each offset and length, one number per line.
 fn read_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     let mut line = Vec::new();

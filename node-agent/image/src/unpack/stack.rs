@@ -1,9 +1,9 @@
 //! Builds the list of overlayfs lower directories for a container image.
 //!
-//! A layer may contain `tmp/seed` without an entry for `tmp`. Such an *implied* directory should keep the
-//! owner and mode from a lower layer, but overlayfs shows those of the topmost layer. The layer itself can't
-//! be fixed, because it is shared by images with different lower layers. So the image gets a synthetic top
-//! layer that contains only these directories.
+//! A layer may contain `tmp/seed` without an entry for `tmp`. Such an *implied* directory should
+//! keep the owner and mode from a lower layer, but overlayfs shows those of the topmost layer. The
+//! layer itself can't be fixed, because it is shared by images with different lower layers. So the
+//! image gets a synthetic top layer that contains only these directories.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -26,14 +26,14 @@ use crate::store::ImageStore;
 const ACLS: [&str; 2] = ["system.posix_acl_access", "system.posix_acl_default"];
 /// Maximum size of an xattr value (xattr(7)).
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
-/// Maximum depth at which implied directories (parents with no tar entry of their own in an image layer) get
-/// their owner and mode from a lower layer, because the cost is cubic in the depth. Deeper ones keep the
-/// default owner and mode.
+/// Maximum depth at which implied directories (parents with no tar entry of their own in an image
+/// layer) get their owner and mode from a lower layer, because the cost is cubic in the depth.
+/// Deeper ones keep the default owner and mode.
 const IMPLIED_DEPTH_MAX: usize = 32;
 
 impl ImageStore {
-    /// Unpacks a container image if necessary and returns the layer directories of a container's root file
-    /// system, lowest first.
+    /// Unpacks a container image if necessary and returns the layer directories of a container's
+    /// root file system, lowest first.
     pub fn stack(&self, image: &Image, limits: &UnpackLimits) -> Result<Vec<PathBuf>, UnpackError> {
         let mut layers = dedup_layers(&self.unpack(image, limits)?);
         if layers.iter().skip(1).any(|layer| is_marked(layer, HAS_IMPLIED)) {
@@ -44,13 +44,19 @@ impl ImageStore {
         Ok(layers)
     }
 
-    fn ensure_implied(&self, layers: &[PathBuf], name: &Digest, limits: &UnpackLimits) -> io::Result<()> {
+    fn ensure_implied(
+        &self,
+        layers: &[PathBuf],
+        name: &Digest,
+        limits: &UnpackLimits,
+    ) -> io::Result<()> {
         let top = self.layer_path(name);
         if top.is_dir() {
             return Ok(());
         }
         let _shared = self.lock_shared()?;
-        let lock = self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
+        let lock =
+            self.tmp_dir().join(top.file_name().unwrap_or_default()).with_extension("implied");
         let _exclusive = durable::lock_exclusive(&lock)?;
         if top.is_dir() {
             return Ok(());
@@ -71,7 +77,8 @@ pub fn stack_in_directories(
     dir: &Path,
     limits: &UnpackLimits,
 ) -> Result<Vec<PathBuf>, LayerError> {
-    let layers: Vec<PathBuf> = (0..=archives.len()).map(|number| dir.join(number.to_string())).collect();
+    let layers: Vec<PathBuf> =
+        (0..=archives.len()).map(|number| dir.join(number.to_string())).collect();
     layers.iter().try_for_each(std::fs::create_dir).map_err(LayerError::Prepare)?;
 
     for (archive, root) in archives.iter().zip(&layers) {
@@ -83,8 +90,8 @@ pub fn stack_in_directories(
     Ok(layers)
 }
 
-/// Removes duplicate layers, keeping the topmost copy, which has the same effect as all of them. overlayfs
-/// rejects duplicate directories, and many images contain the empty layer several times.
+/// Removes duplicate layers, keeping the topmost copy, which has the same effect as all of them.
+/// overlayfs rejects duplicate directories, and many images contain the empty layer several times.
 fn dedup_layers(layers: &[PathBuf]) -> Vec<PathBuf> {
     let is_last = |(at, layer): &(usize, &PathBuf)| !layers[at + 1..].contains(layer);
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
@@ -96,12 +103,15 @@ fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
         let sources = ImageFiles::new(layers).sources(&path);
         let listed = sources.iter().find(|source| !is_marked(source, IMPLIED)).or(sources.first());
         // A higher layer may have removed or replaced the directory.
-        let Some(listed) = listed.filter(|listed| !listed.is_symlink() && listed.is_dir()) else { continue };
+        let Some(listed) = listed.filter(|listed| !listed.is_symlink() && listed.is_dir()) else {
+            continue;
+        };
         let location = tree.locate(&path)?;
         tree.directory(&location)?;
         created.push((path, directory_metadata(listed)?));
     }
-    // Set metadata last: creating a directory would inherit its parent's ACL and change its parent's mtime.
+    // Set metadata last: creating a directory would inherit its parent's ACL and change its
+    // parent's mtime.
     created.iter().try_for_each(|(path, metadata)| {
         let location = tree.locate(path)?;
         location.set_metadata(metadata, false)?;
@@ -109,8 +119,8 @@ fn write_implied(layers: &[PathBuf], mut tree: LayerTree) -> io::Result<()> {
     })
 }
 
-/// Returns the directories that an image layer other than the lowest contains without a tar entry of their
-/// own, together with their ancestors.
+/// Returns the directories that an image layer other than the lowest contains without a tar entry
+/// of their own, together with their ancestors.
 fn implied_directories(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
     let mut paths = BTreeSet::new();
     for layer in layers.iter().skip(1).filter(|layer| is_marked(layer, HAS_IMPLIED)) {
@@ -119,7 +129,10 @@ fn implied_directories(layers: &[PathBuf]) -> io::Result<BTreeSet<PathBuf>> {
             let depth = dir.iter().count() - layer.iter().count();
             if metadata.is_dir() && depth <= IMPLIED_DEPTH_MAX && is_marked(&dir, IMPLIED) {
                 paths.extend(
-                    dir.strip_prefix(layer).into_iter().flat_map(Path::ancestors).map(Path::to_owned),
+                    dir.strip_prefix(layer)
+                        .into_iter()
+                        .flat_map(Path::ancestors)
+                        .map(Path::to_owned),
                 );
             }
         })?;

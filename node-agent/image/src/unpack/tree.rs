@@ -1,7 +1,7 @@
 //! Confined writes to an image layer's directory tree: no path can escape its root.
 //!
-//! Every path is resolved by `openat2` with `RESOLVE_IN_ROOT`, so the layer's symlinks, including absolute
-//! ones, only resolve within the layer. The last path component is never followed.
+//! Every path is resolved by `openat2` with `RESOLVE_IN_ROOT`, so the layer's symlinks, including
+//! absolute ones, only resolve within the layer. The last path component is never followed.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -12,39 +12,39 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use rustix::fs::{
-    AtFlags, Dev, FileType, Gid, Mode, OFlags, RawMode, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
-    chmodat, chownat, linkat, lremovexattr, lsetxattr, makedev, mkdirat, mknodat, openat, openat2, statat,
-    symlinkat, unlinkat, utimensat,
+    AtFlags, Dev, FileType, Gid, Mode, OFlags, RawMode, ResolveFlags, Timespec, Timestamps, Uid,
+    XattrFlags, chmodat, chownat, linkat, lremovexattr, lsetxattr, makedev, mkdirat, mknodat,
+    openat, openat2, statat, symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 
 use super::entry::EntryMetadata;
 use crate::files::OPAQUE;
 
-/// The xattr that marks a directory as implied: created as a parent, with no tar entry of its own in the
-/// image layer.
+/// The xattr that marks a directory as implied: created as a parent, with no tar entry of its own
+/// in the image layer.
 pub(super) const IMPLIED: &str = "trusted.dray.implied";
-/// The xattr on an image layer's root that indicates that the layer may contain implied directories (parents
-/// with no tar entry of their own).
+/// The xattr on an image layer's root that indicates that the layer may contain implied directories
+/// (parents with no tar entry of their own).
 pub(super) const HAS_IMPLIED: &str = "trusted.dray.implies";
 const IMPLIED_MODE: u32 = 0o755;
-/// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may have
-/// affected its `..` checks.
+/// Maximum attempts at `openat2`, which fails with `EAGAIN` when a concurrent rename anywhere may
+/// have affected its `..` checks.
 const MAX_RESOLVE_TRIES: usize = 64;
 
 /// The root directory of a container image layer that is being unpacked.
 pub(super) struct LayerTree {
     root: Rc<OwnedFd>,
-    /// The most recently resolved parent directory. Tar entries are grouped by directory, so this avoids most
-    /// lookups.
+    /// The most recently resolved parent directory. Tar entries are grouped by directory, so this
+    /// avoids most lookups.
     last_parent: Option<(PathBuf, Rc<OwnedFd>)>,
-    /// The mtimes of unpacked directories. Applied last, because creating files in a directory changes its
-    /// mtime.
+    /// The mtimes of unpacked directories. Applied last, because creating files in a directory
+    /// changes its mtime.
     directory_times: BTreeMap<PathBuf, Timespec>,
 }
 
-/// A file's location in an image layer that is being unpacked: an open parent directory and a file name in
-/// it.
+/// A file's location in an image layer that is being unpacked: an open parent directory and a file
+/// name in it.
 pub(super) struct TreeLocation {
     parent: Rc<OwnedFd>,
     name: OsString,
@@ -61,13 +61,17 @@ enum ExistingFile {
 impl LayerTree {
     /// Opens the empty directory `root` to unpack an image layer into it.
     pub(super) fn new(root: &Path) -> io::Result<Self> {
-        let fd = rustix::fs::open(root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+        let fd = rustix::fs::open(
+            root,
+            OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
         chmodat(&fd, ".", Mode::from_raw_mode(IMPLIED_MODE), AtFlags::empty())?;
         Ok(Self { root: Rc::new(fd), last_parent: None, directory_times: BTreeMap::new() })
     }
 
-    /// Resolves `path` in the image layer to its parent directory and file name. Creates any missing parents,
-    /// and marks them as implied (having no tar entry of their own).
+    /// Resolves `path` in the image layer to its parent directory and file name. Creates any
+    /// missing parents, and marks them as implied (having no tar entry of their own).
     pub(super) fn locate(&mut self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Ok(TreeLocation { parent: Rc::clone(&self.root), name: ".".into() });
@@ -82,8 +86,8 @@ impl LayerTree {
         Ok(TreeLocation { parent: fd, name: name.to_owned() })
     }
 
-    /// Resolves `path` in the image layer to its parent directory and file name. Its parent directories must
-    /// already exist.
+    /// Resolves `path` in the image layer to its parent directory and file name. Its parent
+    /// directories must already exist.
     pub(super) fn locate_existing(&self, path: &Path) -> io::Result<TreeLocation> {
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::IsADirectory.into());
@@ -127,7 +131,9 @@ impl LayerTree {
     /// Creates a directory or reuses an existing one. The caller must then set its mode and owner.
     pub(super) fn directory(&mut self, location: &TreeLocation) -> io::Result<()> {
         match location.existing_file()? {
-            ExistingFile::Absent | ExistingFile::Whiteout => location.create_directory_unless_taken(),
+            ExistingFile::Absent | ExistingFile::Whiteout => {
+                location.create_directory_unless_taken()
+            }
             ExistingFile::Directory => match lremovexattr(location.path(), IMPLIED) {
                 Err(Errno::NODATA) => Ok(()),
                 removed => Ok(removed?),
@@ -141,7 +147,8 @@ impl LayerTree {
 
     /// Creates a file and opens it for writing.
     pub(super) fn file(&mut self, location: &TreeLocation) -> io::Result<File> {
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let flags =
+            OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let create = || openat(&*location.parent, &location.name, flags, Mode::RUSR | Mode::WUSR);
         self.replacing(location, create).map(File::from)
     }
@@ -152,15 +159,32 @@ impl LayerTree {
     }
 
     /// Creates a hard link to the existing file `target`.
-    pub(super) fn hard_link(&mut self, location: &TreeLocation, target: &TreeLocation) -> io::Result<()> {
+    pub(super) fn hard_link(
+        &mut self,
+        location: &TreeLocation,
+        target: &TreeLocation,
+    ) -> io::Result<()> {
         self.replacing(location, || {
-            linkat(&*target.parent, &target.name, &*location.parent, &location.name, AtFlags::empty())
+            linkat(
+                &*target.parent,
+                &target.name,
+                &*location.parent,
+                &location.name,
+                AtFlags::empty(),
+            )
         })
     }
 
     /// Creates a device or a FIFO.
-    pub(super) fn special(&mut self, location: &TreeLocation, kind: FileType, device: Dev) -> io::Result<()> {
-        self.replacing(location, || mknodat(&*location.parent, &location.name, kind, Mode::empty(), device))
+    pub(super) fn special(
+        &mut self,
+        location: &TreeLocation,
+        kind: FileType,
+        device: Dev,
+    ) -> io::Result<()> {
+        self.replacing(location, || {
+            mknodat(&*location.parent, &location.name, kind, Mode::empty(), device)
+        })
     }
 
     /// Creates an overlayfs whiteout, which hides the lower layers' file at this location.
@@ -170,14 +194,15 @@ impl LayerTree {
                 let kind = FileType::CharacterDevice;
                 Ok(mknodat(&*location.parent, &location.name, kind, Mode::empty(), makedev(0, 0))?)
             }
-            // This layer has its own directory with that name. Keep it, and hide the lower layers' contents.
+            // This layer has its own directory with that name. Keep it, and hide the lower layers'
+            // contents.
             ExistingFile::Directory => location.make_opaque(),
             ExistingFile::Whiteout | ExistingFile::Other => Ok(()),
         }
     }
 
-    /// Marks the parent directory of the given location as opaque for overlayfs, hiding its contents in lower
-    /// layers.
+    /// Marks the parent directory of the given location as opaque for overlayfs, hiding its
+    /// contents in lower layers.
     pub(super) fn opaque_parent(&self, location: &TreeLocation) -> io::Result<()> {
         TreeLocation { parent: Rc::clone(&location.parent), name: ".".into() }.make_opaque()
     }
@@ -190,8 +215,11 @@ impl LayerTree {
     /// Applies the deferred directory mtimes.
     pub(super) fn finish(mut self) -> io::Result<()> {
         for (path, modified) in std::mem::take(&mut self.directory_times) {
-            let location =
-                if path.as_os_str().is_empty() { self.locate(&path) } else { self.locate_existing(&path) };
+            let location = if path.as_os_str().is_empty() {
+                self.locate(&path)
+            } else {
+                self.locate_existing(&path)
+            };
             // A later entry may have replaced the directory or one of its ancestors.
             match location.and_then(|location| location.set_time(modified)) {
                 Err(cause) if is_missing(&cause) => {}
@@ -201,8 +229,8 @@ impl LayerTree {
         Ok(())
     }
 
-    /// Runs `create`, replacing any existing file. A tar archive may list a path twice, and the last entry
-    /// wins.
+    /// Runs `create`, replacing any existing file. A tar archive may list a path twice, and the
+    /// last entry wins.
     fn replacing<T>(
         &mut self,
         location: &TreeLocation,
@@ -235,15 +263,16 @@ fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-/// Rejects a directory whose real path exceeds `PATH_MAX`. Such a directory is only reachable through
-/// symlinks, and removing its tree would exhaust the stack and file descriptors.
+/// Rejects a directory whose real path exceeds `PATH_MAX`. Such a directory is only reachable
+/// through symlinks, and removing its tree would exhaust the stack and file descriptors.
 fn check_path_length(directory: OwnedFd) -> io::Result<OwnedFd> {
     fs::read_link(Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()))?;
     Ok(directory)
 }
 
 impl TreeLocation {
-    /// Returns a `/proc/self/fd` path to this file, for system calls that take no directory descriptor.
+    /// Returns a `/proc/self/fd` path to this file, for system calls that take no directory
+    /// descriptor.
     fn path(&self) -> PathBuf {
         Path::new("/proc/self/fd").join(self.parent.as_raw_fd().to_string()).join(&self.name)
     }
@@ -261,8 +290,8 @@ impl TreeLocation {
         })
     }
 
-    /// Creates the directory. If it replaces an overlayfs whiteout, it is marked opaque so that the lower
-    /// layers stay hidden.
+    /// Creates the directory. If it replaces an overlayfs whiteout, it is marked opaque so that the
+    /// lower layers stay hidden.
     fn create_directory_unless_taken(&self) -> io::Result<()> {
         let whiteout = matches!(self.existing_file()?, ExistingFile::Whiteout);
         if whiteout {
@@ -282,8 +311,13 @@ impl TreeLocation {
         Ok(lsetxattr(self.path(), attribute, b"y", XattrFlags::empty())?)
     }
 
-    /// Sets owner, mode and xattrs in that order, because chown(2) clears setuid bits and file capabilities.
-    pub(super) fn set_metadata(&self, metadata: &EntryMetadata, is_symlink: bool) -> io::Result<()> {
+    /// Sets owner, mode and xattrs in that order, because chown(2) clears setuid bits and file
+    /// capabilities.
+    pub(super) fn set_metadata(
+        &self,
+        metadata: &EntryMetadata,
+        is_symlink: bool,
+    ) -> io::Result<()> {
         let uid = Uid::from_raw(metadata.uid);
         let gid = Gid::from_raw(metadata.gid);
         chownat(&*self.parent, &self.name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
@@ -293,8 +327,8 @@ impl TreeLocation {
         }
         for (name, value) in &metadata.xattrs {
             match lsetxattr(self.path(), name, value, XattrFlags::empty()) {
-                // Linux doesn't allow `user.` xattrs on symlinks and devices, but archives from other systems
-                // contain them.
+                // Linux doesn't allow `user.` xattrs on symlinks and devices, but archives from
+                // other systems contain them.
                 Err(Errno::PERM) if name.as_encoded_bytes().starts_with(b"user.") => {}
                 set => set?,
             }

@@ -1,8 +1,9 @@
-//! Caches the check that an image layer's blob matches its OCI diff ID (the digest of the uncompressed tar).
+//! Caches the check that an image layer's blob matches its OCI diff ID (the digest of the
+//! uncompressed tar).
 //!
-//! Unpacked layers are shared by diff ID, and an image can claim any diff ID. So an image may only use an
-//! unpacked layer if its own blob has that content. An xattr on the blob records the check, which avoids
-//! rereading the blob each time.
+//! Unpacked layers are shared by diff ID, and an image can claim any diff ID. So an image may only
+//! use an unpacked layer if its own blob has that content. An xattr on the blob records the check,
+//! which avoids rereading the blob each time.
 
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
@@ -10,8 +11,8 @@ use crate::image::Layer;
 use crate::store::ImageStore;
 
 impl ImageStore {
-    /// Returns an image layer's uncompressed size if its blob has already been verified against its OCI diff
-    /// ID (the digest of the uncompressed tar).
+    /// Returns an image layer's uncompressed size if its blob has already been verified against its
+    /// OCI diff ID (the digest of the uncompressed tar).
     pub(super) fn verified_bytes(&self, layer: &Layer) -> Option<u64> {
         let mut value = [0; 8];
         getxattr(self.blob_path(&layer.blob.digest), attribute(layer), &mut value[..]).ok()?;

@@ -1,10 +1,11 @@
 //! Maintains CRIU's kernel feature cache (kerndat).
 //!
-//! CRIU probes the kernel on every start, which takes 30 to 45 ms. It caches the result in `/run/criu.kdat`,
-//! but only if `/run` is a tmpfs, because the cache must not survive a reboot. Otherwise, we run the probe
-//! once in a mount namespace with a tmpfs at `/run` and store the result in `/dev/shm`. Every later CRIU
-//! process gets a private mount namespace with that file bind-mounted over `/run/criu.kdat`. The rest of
-//! `/run` stays visible, because container root filesystems are mounted under it.
+//! CRIU probes the kernel on every start, which takes 30 to 45 ms. It caches the result in
+//! `/run/criu.kdat`, but only if `/run` is a tmpfs, because the cache must not survive a reboot.
+//! Otherwise, we run the probe once in a mount namespace with a tmpfs at `/run` and store the
+//! result in `/dev/shm`. Every later CRIU process gets a private mount namespace with that file
+//! bind-mounted over `/run/criu.kdat`. The rest of `/run` stays visible, because container root
+//! filesystems are mounted under it.
 
 use std::ffi::CString;
 use std::fs::{self, File, OpenOptions};
@@ -12,6 +13,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use dray_linux::error::{OsContext, OsError};
 use rustix::fs::statfs;
 use thiserror::Error;
 
@@ -19,13 +21,12 @@ use crate::jail::{BindMode, Jail};
 use crate::rpc::feature_check;
 use crate::session::{CriuEnvironment, CriuSession, CriuSessionError};
 use crate::sys::ChildMount;
-use dray_linux::error::{OsContext, OsError};
 
 /// The fixed path from which CRIU reads its kernel feature cache.
 const KDAT_PATH: &str = "/run/criu.kdat";
 
-/// Temporary file that CRIU leaves behind after a failed cache write. While it exists, CRIU never writes the
-/// cache again.
+/// Temporary file that CRIU leaves behind after a failed cache write. While it exists, CRIU never
+/// writes the cache again.
 const KDAT_TMP_PATH: &str = "/run/criu.kdat.tmp";
 
 /// Directory that holds the kernel feature cache when `/run` is not a tmpfs.
@@ -68,12 +69,13 @@ impl KernelCache {
         let cache = fallback_path(program);
         if !trusted_cache_exists(&cache).path_context("check", &cache)? {
             let tmpfs = || c"tmpfs".to_owned();
-            let private_run = ChildMount { source: tmpfs(), target: c"/run".to_owned(), kind: Some(tmpfs()) };
+            let private_run =
+                ChildMount { source: tmpfs(), target: c"/run".to_owned(), kind: Some(tmpfs()) };
             let found = probe(program, Some(private_run))?;
             write_atomically(&cache, &found).path_context("write", &cache)?;
         }
-        // The bind mount needs an existing target. The file stays empty: any other CRIU treats it as an
-        // outdated cache and removes it.
+        // The bind mount needs an existing target. The file stays empty: any other CRIU treats it
+        // as an outdated cache and removes it.
         let mount_point = OpenOptions::new().append(true).create(true).mode(0o600).open(KDAT_PATH);
         mount_point.path_context("create", KDAT_PATH)?;
         Ok(Self::BindMounted(cache))
@@ -85,10 +87,15 @@ impl KernelCache {
             Self::Native => Path::new(KDAT_PATH),
             Self::BindMounted(cache) => cache,
         };
-        if file.exists() { jail.bind(file, Path::new(KDAT_PATH), BindMode::ReadOnly) } else { Ok(()) }
+        if file.exists() {
+            jail.bind(file, Path::new(KDAT_PATH), BindMode::ReadOnly)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Returns the bind mount, if any, that a new CRIU process needs to find its kernel feature cache.
+    /// Returns the bind mount, if any, that a new CRIU process needs to find its kernel feature
+    /// cache.
     pub(super) fn mount(&self) -> Option<ChildMount> {
         match self {
             Self::Native => None,
@@ -106,26 +113,28 @@ fn probe(program: &Path, mount: Option<ChildMount>) -> Result<Vec<u8>, KernelCac
     setup.mounts.extend(mount);
     let mut session = CriuSession::start(program, setup)?;
     session.call(&feature_check())?;
-    // Read through the root of the still-running CRIU process, because it may have a private `/run`.
+    // Read through the root of the still-running CRIU process, because it may have a private
+    // `/run`.
     let path = format!("/proc/{}/root{KDAT_PATH}", session.pid());
     Ok(fs::read(&path).path_context("read", &path)?)
 }
 
-/// Returns the path of CRIU's kernel feature cache for when `/run` is not a tmpfs. Each CRIU binary has its
-/// own, because a cache is valid only for the build that wrote it.
+/// Returns the path of CRIU's kernel feature cache for when `/run` is not a tmpfs. Each CRIU binary
+/// has its own, because a cache is valid only for the build that wrote it.
 fn fallback_path(program: &Path) -> PathBuf {
-    let installed = fs::metadata(program).map(|meta| (meta.ino(), meta.mtime())).unwrap_or_default();
+    let installed =
+        fs::metadata(program).map(|meta| (meta.ino(), meta.mtime())).unwrap_or_default();
     Path::new(FALLBACK_DIR).join(format!("dray-criu-{}-{}.kdat", installed.0, installed.1))
 }
 
-/// Returns whether CRIU's kernel feature cache file exists. `/dev/shm` is world-writable, so a file that a
-/// non-root user owns or can write is an error.
+/// Returns whether CRIU's kernel feature cache file exists. `/dev/shm` is world-writable, so a file
+/// that a non-root user owns or can write is an error.
 fn trusted_cache_exists(path: &Path) -> io::Result<bool> {
     match fs::symlink_metadata(path) {
         Ok(meta) if meta.is_file() && meta.uid() == 0 && meta.mode() & 0o022 == 0 => Ok(true),
-        Ok(_) => {
-            Err(io::Error::other("path exists but is not a regular file owned and writable only by root"))
-        }
+        Ok(_) => Err(io::Error::other(
+            "path exists but is not a regular file owned and writable only by root",
+        )),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(cause),
     }
@@ -134,7 +143,8 @@ fn trusted_cache_exists(path: &Path) -> io::Result<bool> {
 /// Writes a temporary file and renames it to `path`, so readers never see partial contents.
 fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension(format!("{}.new", std::process::id()));
-    let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+    let mut file: File =
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(content)?;
     fs::rename(&temporary, path)
 }

@@ -1,7 +1,8 @@
 //! Finds the cgroups of the calling process.
-use dray_linux::mountinfo;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
+
+use dray_linux::mountinfo;
 
 /// Returns this process's cgroup directory in the hierarchy of each of `dirs`.
 pub(crate) fn own_cgroups(dirs: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
@@ -10,15 +11,15 @@ pub(crate) fn own_cgroups(dirs: &[PathBuf]) -> io::Result<Vec<PathBuf>> {
     dirs.iter().map(|dir| own_cgroup(dir, &table, &mounts)).collect()
 }
 
-/// Returns this process's cgroup directory in the hierarchy that contains `dir`, by matching the mount to a
-/// line of `/proc/self/cgroup` (proc_pid_mountinfo(5), cgroups(7)).
+/// Returns this process's cgroup directory in the hierarchy that contains `dir`, by matching the
+/// mount to a line of `/proc/self/cgroup` (proc_pid_mountinfo(5), cgroups(7)).
 fn own_cgroup(dir: &Path, table: &str, mounts: &str) -> io::Result<PathBuf> {
     let innermost = mountinfo::mounts(mounts)
         .filter(|mount| dir.starts_with(&mount.point))
         .max_by_key(|mount| mount.point.as_os_str().len());
-    innermost
-        .and_then(|mount| mount.cgroup_dir(table))
-        .ok_or_else(|| io::Error::other(format!("{} is not in a mounted cgroup hierarchy", dir.display())))
+    innermost.and_then(|mount| mount.cgroup_dir(table)).ok_or_else(|| {
+        io::Error::other(format!("{} is not in a mounted cgroup hierarchy", dir.display()))
+    })
 }
 
 #[cfg(test)]

@@ -1,20 +1,22 @@
-//! Works around a CRIU bug that restores a child process with its parent's mapping of a different offset in
-//! the same file.
+//! Works around a CRIU bug that restores a child process with its parent's mapping of a different
+//! offset in the same file.
 //!
-//! To restore copy-on-write sharing, CRIU lets a child inherit a private mapping from its parent if address, length and file are
-//! equal (`check_cow_vmas` in CRIU's `mem.c`). It ignores the offset. The child then reads the wrong part of the file.
+//! To restore copy-on-write sharing, CRIU lets a child inherit a private mapping from its parent if
+//! address, length and file are equal (`check_cow_vmas` in CRIU's `mem.c`). It ignores the offset.
+//! The child then reads the wrong part of the file.
 //!
-//! CRIU compares files by a 64-bit ID but uses only the lower 32 bits to open them. So this module gives
-//! mappings that differ only in offset different upper 32 bits. Post-restore verification compares the
-//! offsets, in case a later CRIU behaves differently.
+//! CRIU compares files by a 64-bit ID but uses only the lower 32 bits to open them. So this module
+//! gives mappings that differ only in offset different upper 32 bits. Post-restore verification
+//! compares the offsets, in case a later CRIU behaves differently.
 
-use crate::wire::{self, MalformedMessage, RawMessage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use crate::image::{ImagePatchError, MAGIC_BYTES, images_named, read_bounded};
 use dray_linux::error::OsContext;
+
+use crate::image::{ImagePatchError, MAGIC_BYTES, images_named, read_bounded};
+use crate::wire::{self, MalformedMessage, RawMessage};
 
 // Field numbers and flags from CRIU's `mm.proto` and `vma.proto`.
 pub(crate) const MAPPINGS: u32 = 14;
@@ -31,27 +33,30 @@ type MappingKey = [u64; 3];
 /// The file offsets that the dumped processes map for each address range and file.
 type Offsets = BTreeMap<MappingKey, BTreeSet<u64>>;
 
-/// For address ranges at which different processes map the same file at different offsets: a distinct number
-/// for each offset.
+/// For address ranges at which different processes map the same file at different offsets: a
+/// distinct number for each offset.
 type Ranks = BTreeMap<(MappingKey, u64), u64>;
 
-/// Patches the CRIU images so that the restore never shares a memory mapping between processes that map
-/// different file offsets. Idempotent.
+/// Patches the CRIU images so that the restore never shares a memory mapping between processes that
+/// map different file offsets. Idempotent.
 pub fn separate_offsets(images: &Path) -> Result<(), ImagePatchError> {
     let paths = images_named(images, "mm-")?;
     if paths.len() < 2 {
         return Ok(());
     }
-    let malformed =
-        |path: &Path| ImagePatchError::Malformed { path: path.to_owned(), reason: "malformed mapping" };
+    let malformed = |path: &Path| ImagePatchError::Malformed {
+        path: path.to_owned(),
+        reason: "malformed mapping",
+    };
     let read = |path: &Path| read_bounded(path).path_context("read CRIU image", path);
     let mut offsets = Offsets::new();
     for path in &paths {
         collect(&read(path)?, &mut offsets).map_err(|_| malformed(path))?;
     }
     let conflicts = offsets.into_iter().filter(|(_, all)| all.len() > 1);
-    let ranks: Ranks =
-        conflicts.flat_map(|(key, all)| all.into_iter().map(move |offset| (key, offset)).zip(0..)).collect();
+    let ranks: Ranks = conflicts
+        .flat_map(|(key, all)| all.into_iter().map(move |offset| (key, offset)).zip(0..))
+        .collect();
     for path in paths.iter().filter(|_| !ranks.is_empty()) {
         let image = with_distinct_file_ids(&read(path)?, &ranks).map_err(|_| malformed(path))?;
         fs::write(path, image).path_context("write CRIU image", path)?;
@@ -85,10 +90,14 @@ fn with_distinct_file_ids(image: &[u8], ranks: &Ranks) -> Result<Vec<u8>, Malfor
 }
 
 fn entry(image: &[u8]) -> Result<RawMessage<'_>, MalformedMessage> {
-    wire::entries(image.get(MAGIC_BYTES..).unwrap_or_default()).next().ok_or(MalformedMessage::Corrupt)?
+    wire::entries(image.get(MAGIC_BYTES..).unwrap_or_default())
+        .next()
+        .ok_or(MalformedMessage::Corrupt)?
 }
 
-fn private_file_mapping(mapping: &RawMessage<'_>) -> Result<Option<(MappingKey, u64)>, MalformedMessage> {
+fn private_file_mapping(
+    mapping: &RawMessage<'_>,
+) -> Result<Option<(MappingKey, u64)>, MalformedMessage> {
     if mapping.long(STATUS)? & IS_PRIVATE_FILE == 0 {
         return Ok(None);
     }

@@ -1,5 +1,6 @@
-//! Works around a CRIU bug that fails the restore of a process whose executable another one has open with `O_PATH`, as
-//! systemd has its executor. CRIU records one open file for both, and the kernel rejects such a descriptor as an executable.
+//! Works around a CRIU bug that fails the restore of a process whose executable another one has
+//! open with `O_PATH`, as systemd has its executor. CRIU records one open file for both, and the
+//! kernel rejects such a descriptor as an executable.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,14 +30,17 @@ pub fn separate_from_paths(images: &Path) -> Result<(), ImagePatchError> {
         .try_for_each(|path| edit_entries(path, |entries| entries.iter_mut().try_for_each(switch)))
 }
 
-/// Adds a read-only copy of each file that is open with `O_PATH`. CRIU opens only those that are used.
+/// Adds a read-only copy of each file that is open with `O_PATH`. CRIU opens only those that are
+/// used.
 fn add_readable_copies(
     files: &mut Vec<RawMessage<'_>>,
     ids: &mut BTreeMap<u32, u32>,
 ) -> Result<(), MalformedMessage> {
     let mut last_id = last_id(files)?;
     let mut copies = Vec::new();
-    for file in files.iter().filter(|file| file.number(ENTRY_KIND).is_ok_and(|kind| kind == KIND_REGULAR)) {
+    for file in
+        files.iter().filter(|file| file.number(ENTRY_KIND).is_ok_and(|kind| kind == KIND_REGULAR))
+    {
         let mut regular = file.message(ENTRY_REGULAR)?;
         if regular.number(FLAGS)? & libc::O_PATH.cast_unsigned() != 0 {
             last_id = last_id.checked_add(1).ok_or(MalformedMessage::Corrupt)?;

@@ -1,4 +1,5 @@
-//! The entries of CRIU's `files.img`, which lists every open file. Field numbers come from `fdinfo.proto` and `regfile.proto`.
+//! The entries of CRIU's `files.img`, which lists every open file. Field numbers come from
+//! `fdinfo.proto` and `regfile.proto`.
 
 use crate::wire::{MalformedMessage, RawMessage};
 

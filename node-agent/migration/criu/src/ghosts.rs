@@ -1,19 +1,23 @@
-//! Makes CRIU restore a deleted file from an existing one, which already has its contents, instead of from its images.
+//! Makes CRIU restore a deleted file from an existing one, which already has its contents, instead
+//! of from its images.
 //!
-//! CRIU does that for a deleted file that still has another link ("link remap"): it links a stand-in to the old path, opens
-//! that, and removes both names. So the patch turns each use of the ghost file into such a remap.
+//! CRIU does that for a deleted file that still has another link ("link remap"): it links a
+//! stand-in to the old path, opens that, and removes both names. So the patch turns each use of the
+//! ghost file into such a remap.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use dray_linux::error::OsContext;
+
 use crate::files::{self, FLAGS, ID, OFFSET, REGULAR_NAME, REGULAR_OWNER};
 use crate::image::{ImagePatchError, MAGIC_BYTES, edit_entries, images_named};
 use crate::wire::{self, MalformedMessage, RawMessage};
-use dray_linux::error::OsContext;
 
-// Field numbers from CRIU's `ghost-file.proto`, `time.proto`, `remap-file-path.proto` and `fown.proto`.
+// Field numbers from CRIU's `ghost-file.proto`, `time.proto`, `remap-file-path.proto` and
+// `fown.proto`.
 const GHOST_UID: u32 = 1;
 const GHOST_GID: u32 = 2;
 const GHOST_MODE: u32 = 3;
@@ -30,7 +34,8 @@ const KIND_GHOST: u32 = 1;
 const OWNER_FIELDS: [u32; 5] = [1, 2, 3, 4, 5];
 const HEADER_BYTES_MAX: u64 = 4096;
 
-/// A deleted file in CRIU's images, with what CRIU would have set on it. The IDs are those inside the container.
+/// A deleted file in CRIU's images, with what CRIU would have set on it. The IDs are those inside
+/// the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ghost {
     number: u32,
@@ -52,15 +57,17 @@ pub fn list(images: &Path) -> Result<Vec<Ghost>, ImagePatchError> {
         File::open(&path)
             .and_then(|file| file.take(HEADER_BYTES_MAX).read_to_end(&mut start))
             .path_context("read CRIU image", &path)?;
-        ghost(&path, &start).map_err(|_| ImagePatchError::Malformed { path, reason: "malformed ghost file" })
+        ghost(&path, &start)
+            .map_err(|_| ImagePatchError::Malformed { path, reason: "malformed ghost file" })
     };
     images_named(images, "ghost-file-")?.into_iter().map(read).collect()
 }
 
 fn ghost(path: &Path, image: &[u8]) -> Result<Ghost, MalformedMessage> {
     let digits = path.file_stem().and_then(|stem| stem.to_str()?.rsplit('-').next());
-    let number =
-        digits.and_then(|digits| u32::from_str_radix(digits, 16).ok()).ok_or(MalformedMessage::Corrupt)?;
+    let number = digits
+        .and_then(|digits| u32::from_str_radix(digits, 16).ok())
+        .ok_or(MalformedMessage::Corrupt)?;
     let header = wire::entries(image.get(MAGIC_BYTES..).unwrap_or_default())
         .next()
         .ok_or(MalformedMessage::Corrupt)??;
@@ -81,8 +88,9 @@ fn ghost(path: &Path, image: &[u8]) -> Result<Ghost, MalformedMessage> {
     })
 }
 
-/// Makes all uses of a deleted file refer to one ghost. CRIU makes a ghost for each use if the inode
-/// number has more than 32 bits, as those of an image's files do, and would restore separate files.
+/// Makes all uses of a deleted file refer to one ghost. CRIU makes a ghost for each use if the
+/// inode number has more than 32 bits, as those of an image's files do, and would restore separate
+/// files.
 pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
     let remaps = images.join("remap-fpath.img");
     if !remaps.exists() {
@@ -107,15 +115,21 @@ pub fn merge_duplicates(images: &Path) -> Result<(), ImagePatchError> {
     })
 }
 
-/// Replaces a ghost file with stand-ins, one for each use, and returns their suffixes. The stand-ins must be hard links at
-/// `path` plus a suffix, in the container.
-pub fn use_stand_ins(images: &Path, ghost: &Ghost, path: &Path) -> Result<Vec<String>, ImagePatchError> {
+/// Replaces a ghost file with stand-ins, one for each use, and returns their suffixes. The
+/// stand-ins must be hard links at `path` plus a suffix, in the container.
+pub fn use_stand_ins(
+    images: &Path,
+    ghost: &Ghost,
+    path: &Path,
+) -> Result<Vec<String>, ImagePatchError> {
     let mut last_id = 0;
     let mut ids = Vec::new();
     edit_entries(&images.join("files.img"), |all| files::last_id(all).map(|id| last_id = id))?;
     edit_entries(&images.join("remap-fpath.img"), |remaps| {
         for remap in remaps {
-            if remap.number(REMAP_KIND)? == KIND_GHOST && remap.number(REMAP_STAND_IN)? == ghost.number {
+            if remap.number(REMAP_KIND)? == KIND_GHOST
+                && remap.number(REMAP_STAND_IN)? == ghost.number
+            {
                 last_id = last_id.checked_add(1).ok_or(MalformedMessage::Corrupt)?;
                 remap.set_numbers(REMAP_KIND, [KIND_LINKED]);
                 remap.set_numbers(REMAP_STAND_IN, [last_id]);

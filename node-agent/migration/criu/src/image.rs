@@ -1,34 +1,37 @@
-//! Patches CRIU's images between dump and restore. The first two patches overwrite a varint in place without
-//! changing its length.
+//! Patches CRIU's images between dump and restore. The first two patches overwrite a varint in
+//! place without changing its length.
 //!
-//! **Mark the network namespace as the container's own.** CRIU runs *inside* the container's network
-//! namespace during a dump, so it treats that namespace as its own and skips it. CRIU could instead run
-//! outside and dump the namespace as empty, but it would then walk the machine's whole conntrack table twice
-//! while the container is frozen: 12 ms each time, with the usual 262144 buckets.
+//! **Mark the network namespace as the container's own.** CRIU runs *inside* the container's
+//! network namespace during a dump, so it treats that namespace as its own and skips it. CRIU could
+//! instead run outside and dump the namespace as empty, but it would then walk the machine's whole
+//! conntrack table twice while the container is frozen: 12 ms each time, with the usual 262144
+//! buckets.
 //!
-//! The restore must create a new network namespace, so the inventory is patched to give CRIU's namespace a
-//! different ID.
+//! The restore must create a new network namespace, so the inventory is patched to give CRIU's
+//! namespace a different ID.
 //!
-//! **Clear the init process's parent-death signals.** A restored init starts as a child of CRIU and is
-//! reparented to the shim when CRIU exits (see `dray_migration::restore`). That would trigger a parent-death
-//! signal and kill init. The shim sets the signal again afterwards.
+//! **Clear the init process's parent-death signals.** A restored init starts as a child of CRIU and
+//! is reparented to the shim when CRIU exits (see `dray_migration::restore`). That would trigger a
+//! parent-death signal and kill init. The shim sets the signal again afterwards.
 //!
-//! **Remap the user namespace to the new task's host IDs.** A checkpoint restored as a different task gets a
-//! different range of host UIDs and GIDs. Only the `userns` image contains host IDs; all other images use IDs
-//! inside the namespace.
+//! **Remap the user namespace to the new task's host IDs.** A checkpoint restored as a different
+//! task gets a different range of host UIDs and GIDs. Only the `userns` image contains host IDs;
+//! all other images use IDs inside the namespace.
 
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage, join_body, split_body};
 use dray_linux::IDS_PER_CONTAINER;
 use dray_linux::error::{OsContext, OsError};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use thiserror::Error;
 
-/// Size of the single magic number that starts CRIU's `inventory.img`, before the length of its first entry.
+use crate::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage, join_body, split_body};
+
+/// Size of the single magic number that starts CRIU's `inventory.img`, before the length of its
+/// first entry.
 const INVENTORY_MAGIC_BYTES: usize = 4;
 
 /// Size of the two magic numbers that start every CRIU image except the inventory.
@@ -44,15 +47,16 @@ const THREAD_CORE: u32 = 5;
 /// Protobuf field number of CRIU's `thread_core_entry.pdeath_sig`.
 const PARENT_DEATH_SIGNAL: u32 = 8;
 
-/// Protobuf field number of CRIU's `inventory_entry.root_ids`, which holds the IDs of the CRIU process's own
-/// namespaces and other resources.
+/// Protobuf field number of CRIU's `inventory_entry.root_ids`, which holds the IDs of the CRIU
+/// process's own namespaces and other resources.
 const ROOT_IDS: u32 = 3;
 
 /// Protobuf field number of CRIU's `task_kobj_ids_entry.net_ns_id`.
 const NETWORK: u32 = 6;
 
-/// Bit flipped in a CRIU image's network namespace ID to change the ID without changing its varint length.
-/// The result can't collide: CRIU compares it only with other network namespace IDs, and a dump has just one.
+/// Bit flipped in a CRIU image's network namespace ID to change the ID without changing its varint
+/// length. The result can't collide: CRIU compares it only with other network namespace IDs, and a
+/// dump has just one.
 const NET_NS_ID_FLIP_BIT: u8 = 0x40;
 
 /// An error patching a CRIU image.
@@ -66,8 +70,8 @@ pub enum ImagePatchError {
     Malformed { path: PathBuf, reason: &'static str },
 }
 
-/// Patches CRIU's `inventory.img` in `images` to say that the container's network namespace differed from
-/// CRIU's own, so that the restore creates a new one.
+/// Patches CRIU's `inventory.img` in `images` to say that the container's network namespace
+/// differed from CRIU's own, so that the restore creates a new one.
 ///
 /// # Errors
 /// Fails if the inventory is missing, is malformed or has no network namespace ID.
@@ -79,16 +83,16 @@ pub fn mark_own_network_namespace(images: &Path) -> Result<(), ImagePatchError> 
     })
 }
 
-/// Clears the parent-death signal of every thread of the container's init process in the CRIU images.
-/// Idempotent.
+/// Clears the parent-death signal of every thread of the container's init process in the CRIU
+/// images. Idempotent.
 ///
 /// # Errors
 /// Fails if the `pstree` image or one of init's `core` images is missing or malformed.
 pub fn clear_parent_death_signals(images: &Path) -> Result<(), ImagePatchError> {
     let tree = images.join("pstree.img");
     let image = fs::read(&tree).path_context("read CRIU image", &tree)?;
-    let threads =
-        threads_of_root(&image).map_err(|reason| ImagePatchError::Malformed { path: tree, reason })?;
+    let threads = threads_of_root(&image)
+        .map_err(|reason| ImagePatchError::Malformed { path: tree, reason })?;
     for thread in threads {
         patch(&images.join(format!("core-{thread}.img")), |image| {
             if let Some((at, length)) = parent_death_signal(image)? {
@@ -122,14 +126,14 @@ struct Extent {
 /// CRIU's record of a file that was deleted while still open (`remap-file-path.proto`).
 #[derive(Clone, PartialEq, prost::Message)]
 struct RemapEntry {
-    /// How CRIU preserved the unlinked file: by copying it into a "ghost file" image (1), or with a new hard
-    /// link (0 or unset).
+    /// How CRIU preserved the unlinked file: by copying it into a "ghost file" image (1), or with a
+    /// new hard link (0 or unset).
     #[prost(int32, optional, tag = "3")]
     kind: Option<i32>,
 }
 
-/// Returns whether the CRIU dump created new hard links to unlinked open files (`--link-remap`), and so
-/// changed the container's filesystem.
+/// Returns whether the CRIU dump created new hard links to unlinked open files (`--link-remap`),
+/// and so changed the container's filesystem.
 pub fn has_link_remaps(images: &Path) -> Result<bool, ImagePatchError> {
     let path = images.join("remap-fpath.img");
     let image = match fs::read(&path) {
@@ -150,11 +154,12 @@ fn contains_link_remap(image: &[u8]) -> Result<bool, &'static str> {
     Ok(false)
 }
 
-/// Remaps the user namespace in the CRIU images to the host UIDs and GIDs starting at `base`. Idempotent.
-/// Images without a user namespace are left unchanged.
+/// Remaps the user namespace in the CRIU images to the host UIDs and GIDs starting at `base`.
+/// Idempotent. Images without a user namespace are left unchanged.
 ///
 /// # Errors
-/// Fails if the images cannot be read or written, or if they map IDs outside a single container's range.
+/// Fails if the images cannot be read or written, or if they map IDs outside a single container's
+/// range.
 pub fn remap_host_ids(images: &Path, base: u32) -> Result<(), ImagePatchError> {
     for path in images_named(images, "userns-")? {
         patch(&path, |image| with_ids(image, base).map(|changed| *image = changed))?;
@@ -175,7 +180,8 @@ fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
     if start + entry.len() != image.len() {
         return Err("entry length mismatch");
     }
-    let mut namespace = UserNamespace::decode(entry).map_err(|_| "malformed user namespace entry")?;
+    let mut namespace =
+        UserNamespace::decode(entry).map_err(|_| "malformed user namespace entry")?;
     // prost drops unknown fields, which would hide them from image validation.
     if namespace.encoded_len() < entry.len() {
         return Err("unknown field in the user namespace entry");
@@ -186,8 +192,8 @@ fn with_ids(image: &[u8], base: u32) -> Result<Vec<u8>, &'static str> {
     Ok([&image[..MAGIC_BYTES], &join_body([namespace.encode_to_vec()])].concat())
 }
 
-/// Shifts a user namespace's UID or GID map to start at host ID `base`. Its extents must be contiguous on the
-/// host and fit in one container's ID range.
+/// Shifts a user namespace's UID or GID map to start at host ID `base`. Its extents must be
+/// contiguous on the host and fit in one container's ID range.
 fn shift(map: &mut [Extent], base: u32) -> Option<()> {
     map.sort_by_key(|extent| extent.lower_first);
     let former = map.first()?.lower_first;
@@ -202,8 +208,8 @@ fn shift(map: &mut [Extent], base: u32) -> Option<()> {
     Some(())
 }
 
-/// Reads a CRIU image file with a size limit. Validation checks the sizes only of images that belong to the
-/// dumped process tree, and the migration's source node may send others.
+/// Reads a CRIU image file with a size limit. Validation checks the sizes only of images that
+/// belong to the dumped process tree, and the migration's source node may send others.
 pub(crate) fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
     if fs::metadata(path)?.len() >= IMAGE_BYTES_MAX {
         return Err(io::ErrorKind::FileTooLarge.into());
@@ -233,8 +239,13 @@ fn patch(
 ) -> Result<(), ImagePatchError> {
     let before = read_bounded(path).path_context("read CRIU image", path)?;
     let mut image = before.clone();
-    edit(&mut image).map_err(|reason| ImagePatchError::Malformed { path: path.to_owned(), reason })?;
-    if image == before { Ok(()) } else { Ok(fs::write(path, image).path_context("write CRIU image", path)?) }
+    edit(&mut image)
+        .map_err(|reason| ImagePatchError::Malformed { path: path.to_owned(), reason })?;
+    if image == before {
+        Ok(())
+    } else {
+        Ok(fs::write(path, image).path_context("write CRIU image", path)?)
+    }
 }
 
 /// Returns the offset and bytes of the first protobuf entry in a CRIU image file.
@@ -253,7 +264,8 @@ fn network_id(image: &[u8]) -> Result<usize, &'static str> {
     if start + entry.len() != image.len() {
         return Err("entry length mismatch");
     }
-    let (ids, length) = field(entry, ROOT_IDS, WireType::LengthDelimited).ok_or("missing root_ids")?;
+    let (ids, length) =
+        field(entry, ROOT_IDS, WireType::LengthDelimited).ok_or("missing root_ids")?;
     let (network, _) =
         field(&entry[ids..ids + length], NETWORK, WireType::Varint).ok_or("missing net_ns_id")?;
     Ok(start + ids + network)
@@ -273,7 +285,8 @@ fn threads_of_root(image: &[u8]) -> Result<Vec<u64>, &'static str> {
 /// Returns the byte offset and length of the parent-death signal in a thread's CRIU `core` image.
 fn parent_death_signal(image: &[u8]) -> Result<Option<(usize, usize)>, &'static str> {
     let (start, entry) = first_entry(image, MAGIC_BYTES)?;
-    let (core, length) = field(entry, THREAD_CORE, WireType::LengthDelimited).ok_or("missing thread_core")?;
+    let (core, length) =
+        field(entry, THREAD_CORE, WireType::LengthDelimited).ok_or("missing thread_core")?;
     let signal = field(&entry[core..core + length], PARENT_DEATH_SIGNAL, WireType::Varint);
     Ok(signal.map(|(at, length)| (start + core + at, length)))
 }
@@ -353,15 +366,19 @@ mod tests {
     #[test]
     fn remaps_user_namespace_ids() {
         let map = |lower_first| vec![Extent { first: 0, lower_first, count: 65536 }];
-        let namespace = |base| UserNamespace { uid_map: map(base), gid_map: map(base) }.encode_to_vec();
+        let namespace =
+            |base| UserNamespace { uid_map: map(base), gid_map: map(base) }.encode_to_vec();
         let image = |base| {
             let entry = namespace(base);
-            [b"MAGIMAGI".as_slice(), &u32::try_from(entry.len()).unwrap().to_le_bytes(), &entry].concat()
+            [b"MAGIMAGI".as_slice(), &u32::try_from(entry.len()).unwrap().to_le_bytes(), &entry]
+                .concat()
         };
         assert_eq!(with_ids(&image(100), 2_000_000).unwrap(), image(2_000_000));
         assert_eq!(with_ids(&image(100), 100).unwrap(), image(100));
-        let two = UserNamespace { uid_map: [map(1), map(2)].concat(), gid_map: map(1) }.encode_to_vec();
-        let two = [b"MAGIMAGI".as_slice(), &u32::try_from(two.len()).unwrap().to_le_bytes(), &two].concat();
+        let two =
+            UserNamespace { uid_map: [map(1), map(2)].concat(), gid_map: map(1) }.encode_to_vec();
+        let two = [b"MAGIMAGI".as_slice(), &u32::try_from(two.len()).unwrap().to_le_bytes(), &two]
+            .concat();
         assert!(with_ids(&two, 5).is_err());
         assert!(with_ids(&image(1)[..20], 5).is_err());
     }
@@ -385,7 +402,8 @@ mod tests {
 
     #[test]
     fn clears_only_parent_death_signal() {
-        let with = |signal: &[u8]| entry(&[b"\x08\x01*\x06\x08\x00\x10\x00".as_slice(), signal].concat());
+        let with =
+            |signal: &[u8]| entry(&[b"\x08\x01*\x06\x08\x00\x10\x00".as_slice(), signal].concat());
         let image = with(b"@\x09");
         assert_eq!(parent_death_signal(&image), Ok(Some((image.len() - 1, 1))));
         assert_eq!(parent_death_signal(&with(b"\x18\x00")), Ok(None));

@@ -1,12 +1,13 @@
 //! Confines CRIU to a minimal root filesystem during a restore.
 //!
-//! CRIU operates on the container's files before it pivots into them, so a path that escapes the container
-//! resolves in CRIU's own root. That root is a small tmpfs writable only by the node's root user. It holds
-//! binaries and libraries (read-only), three devices, the container's mounts, and `/proc` and `/sys`, which
-//! the kernel lets a user namespace mount only if they are already mounted.
+//! CRIU operates on the container's files before it pivots into them, so a path that escapes the
+//! container resolves in CRIU's own root. That root is a small tmpfs writable only by the node's
+//! root user. It holds binaries and libraries (read-only), three devices, the container's mounts,
+//! and `/proc` and `/sys`, which the kernel lets a user namespace mount only if they are already
+//! mounted.
 //!
-//! The jail contains path traversal. It does not contain code execution inside CRIU, which still runs as
-//! root.
+//! The jail contains path traversal. It does not contain code execution inside CRIU, which still
+//! runs as root.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, CString};
@@ -16,20 +17,20 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, FileType, Mode, mkdir, mknodat, rmdir};
 use rustix::mount::{
-    MountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind, mount_bind_recursive, mount_remount,
-    open_tree, unmount,
+    MountFlags, OpenTreeFlags, UnmountFlags, mount, mount_bind, mount_bind_recursive,
+    mount_remount, open_tree, unmount,
 };
 use rustix::process::{chdir, pivot_root, umask};
 
 /// Host paths needed to execute CRIU or its wrapper script.
 const EXECUTABLE_PATHS: [&str; 6] = ["/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache"];
 
-/// Kernel filesystems and devices that CRIU needs in its jail (minimal root filesystem). Their submounts,
-/// such as the node's cgroups, are left out.
+/// Kernel filesystems and devices that CRIU needs in its jail (minimal root filesystem). Their
+/// submounts, such as the node's cgroups, are left out.
 const KERNEL_PATHS: [&str; 5] = ["/proc", "/sys", "/dev/null", "/dev/zero", "/dev/urandom"];
 
-/// Temporary mount point of the node's root filesystem while CRIU's jail (minimal root filesystem) is
-/// populated.
+/// Temporary mount point of the node's root filesystem while CRIU's jail (minimal root filesystem)
+/// is populated.
 const OLD_ROOT: &CStr = c".node";
 
 /// How a host path is bind-mounted into the CRIU jail.
@@ -42,19 +43,19 @@ pub enum BindMode {
     Recursive,
 }
 
-/// The layout of the minimal root filesystem that confines CRIU during a restore. Computed before CRIU is
-/// forked.
+/// The layout of the minimal root filesystem that confines CRIU during a restore. Computed before
+/// CRIU is forked.
 #[derive(Debug)]
 pub struct Jail {
-    /// The mount points in CRIU's jail and their ancestors, each with an is-directory flag. Parents sort
-    /// first.
+    /// The mount points in CRIU's jail and their ancestors, each with an is-directory flag. Parents
+    /// sort first.
     mount_points: BTreeSet<(CString, bool)>,
     /// Bind mount sources, keyed by target path in CRIU's jail. Parents sort first.
     binds: BTreeMap<CString, (CString, BindMode)>,
 }
 
-/// Returns the bind mounts that give CRIU access to a container's mounts. The rootfs and its sibling mounts
-/// may be mounted after CRIU starts.
+/// Returns the bind mounts that give CRIU access to a container's mounts. The rootfs and its
+/// sibling mounts may be mounted after CRIU starts.
 pub fn container_binds<'a>(
     root: &'a Path,
     mounts: impl Iterator<Item = &'a Path>,
@@ -64,21 +65,24 @@ pub fn container_binds<'a>(
     elsewhere.chain([above]).map(|path| (path, BindMode::Recursive)).collect()
 }
 
-/// Opens a directory for CRIU as a detached mount. With an ordinary descriptor, `..` would reach the node's
-/// whole filesystem.
+/// Opens a directory for CRIU as a detached mount. With an ordinary descriptor, `..` would reach
+/// the node's whole filesystem.
 pub fn open_detached(dir: &Path) -> io::Result<OwnedFd> {
     Ok(open_tree(CWD, dir, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?)
 }
 
 impl Jail {
-    /// Plans a jail (minimal root filesystem) with the binaries, libraries and devices that `program` needs
-    /// to run.
+    /// Plans a jail (minimal root filesystem) with the binaries, libraries and devices that
+    /// `program` needs to run.
     pub(crate) fn for_program(program: &Path) -> io::Result<Self> {
         // CRIU assembles the container's mount tree under `/tmp`.
-        let mut jail = Self { mount_points: [(c"/tmp".to_owned(), true)].into(), binds: BTreeMap::new() };
+        let mut jail =
+            Self { mount_points: [(c"/tmp".to_owned(), true)].into(), binds: BTreeMap::new() };
         let real = program.canonicalize()?;
         let program_dirs = [program, &real].into_iter().filter_map(Path::parent);
-        for path in EXECUTABLE_PATHS.iter().map(Path::new).chain(program_dirs).filter(|path| path.exists()) {
+        for path in
+            EXECUTABLE_PATHS.iter().map(Path::new).chain(program_dirs).filter(|path| path.exists())
+        {
             jail.bind(path, path, BindMode::ReadOnly)?;
         }
         for path in KERNEL_PATHS.iter().map(Path::new) {
@@ -94,13 +98,14 @@ impl Jail {
         for point in at.ancestors().filter(|point| point.parent().is_some()) {
             self.mount_points.insert((text(point)?, point != at || source.is_dir()));
         }
-        let source = [OLD_ROOT.to_bytes(), source.canonicalize()?.as_os_str().as_encoded_bytes()].concat();
+        let source =
+            [OLD_ROOT.to_bytes(), source.canonicalize()?.as_os_str().as_encoded_bytes()].concat();
         self.binds.insert(text(&at)?, (CString::new(source)?, mode));
         Ok(())
     }
 
-    /// Builds CRIU's jail (minimal root filesystem) and enters it with pivot_root(2). Runs between fork and
-    /// exec in the child's private mount namespace, so it must not allocate.
+    /// Builds CRIU's jail (minimal root filesystem) and enters it with pivot_root(2). Runs between
+    /// fork and exec in the child's private mount namespace, so it must not allocate.
     pub fn enter(&self) -> io::Result<()> {
         let inert = MountFlags::NOSUID | MountFlags::NODEV;
         // Any directory works as the mount point. Its original contents are visible again after
@@ -126,8 +131,8 @@ impl Jail {
         Ok(rmdir(OLD_ROOT)?)
     }
 
-    /// Creates the mount points in CRIU's jail. Must run before any bind mount, so that nothing is created in
-    /// a host directory.
+    /// Creates the mount points in CRIU's jail. Must run before any bind mount, so that nothing is
+    /// created in a host directory.
     fn create_mount_points(&self) -> io::Result<()> {
         let before = umask(Mode::empty());
         for (point, is_directory) in &self.mount_points {

@@ -1,9 +1,10 @@
 //! Makes CRIU restore a container into the user and network namespaces of another container.
 //!
-//! The containers of a task share a network namespace. To restore a TCP connection, a process must be in the
-//! user namespace that owns that network namespace. But CRIU always creates a new user namespace: `--join-ns`
-//! takes effect only after the other namespaces are created, which then have the wrong owner. So we ptrace
-//! CRIU while it creates the container's init and rewrite that one syscall:
+//! The containers of a task share a network namespace. To restore a TCP connection, a process must
+//! be in the user namespace that owns that network namespace. But CRIU always creates a new user
+//! namespace: `--join-ns` takes effect only after the other namespaces are created, which then have
+//! the wrong owner. So we ptrace CRIU while it creates the container's init and rewrite that one
+//! syscall:
 //!
 //! ```text
 //! CRIU:    clone3(new user namespace, ...) is skipped -> forks --------------------------------> reaps the helper
@@ -11,9 +12,9 @@
 //! init:                                                                          a child of CRIU, as CRIU expects
 //! ```
 //!
-//! CRIU then writes `uid_map` and `gid_map`. The kernel rejects both writes, because the namespace already
-//! has the same maps. We fake their success and detach. If anything fails, the kernel kills CRIU before any
-//! container code has run.
+//! CRIU then writes `uid_map` and `gid_map`. The kernel rejects both writes, because the namespace
+//! already has the same maps. We fake their success and detach. If anything fails, the kernel kills
+//! CRIU before any container code has run.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -21,13 +22,13 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use dray_linux::process::open_memory;
+use dray_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
 use crate::SharedNamespaces;
-use dray_linux::process::open_memory;
-use dray_process::sys::ptrace::{self, Registers, ResumeMode, SignalMask, StopReason};
 
 /// Timeout for the thread that ptraces CRIU to report a step that should already be complete.
 const TRACER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +39,8 @@ const SYSCALL_BYTES: u64 = 2;
 /// The offset of `exit_signal` in `struct clone_args` (clone3(2)). The flags come first.
 const EXIT_SIGNAL_OFFSET: u64 = 32;
 
-/// Handle to the thread that ptraces CRIU to restore a container into another container's namespaces.
+/// Handle to the thread that ptraces CRIU to restore a container into another container's
+/// namespaces.
 #[derive(Debug)]
 pub struct NamespaceJoiner {
     steps: mpsc::Receiver<io::Result<()>>,
@@ -46,23 +48,24 @@ pub struct NamespaceJoiner {
 }
 
 impl NamespaceJoiner {
-    /// Starts ptracing a CRIU process that is waiting in its `pre-restore` hook. `main` is a process in the
-    /// namespaces that the restored container must join.
+    /// Starts ptracing a CRIU process that is waiting in its `pre-restore` hook. `main` is a
+    /// process in the namespaces that the restored container must join.
     pub fn start(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<Self> {
         let (sender, steps) = mpsc::channel();
         let trace = move || {
             // If the receiver is gone, the restore has already failed for another reason.
-            let _sent =
-                sender.send(ptrace::seize_with_exit_kill(criu).and_then(|()| ptrace::interrupt(criu)));
+            let _sent = sender
+                .send(ptrace::seize_with_exit_kill(criu).and_then(|()| ptrace::interrupt(criu)));
             let _sent = sender.send(redirect_clone(criu, main, shares));
         };
-        let joining = Self { steps, thread: thread::Builder::new().name("join".to_owned()).spawn(trace)? };
+        let joining =
+            Self { steps, thread: thread::Builder::new().name("join".to_owned()).spawn(trace)? };
         joining.await_step()?;
         Ok(joining)
     }
 
-    /// Confirms that the restored init process has joined the namespaces of the task's main container. Call
-    /// this in CRIU's `setup-namespaces` hook.
+    /// Confirms that the restored init process has joined the namespaces of the task's main
+    /// container. Call this in CRIU's `setup-namespaces` hook.
     pub fn finish(self) -> io::Result<()> {
         self.await_step()?;
         self.thread.join().map_err(|_| io::Error::other("the tracing thread panicked"))
@@ -74,8 +77,11 @@ impl NamespaceJoiner {
     }
 
     fn await_step(&self) -> io::Result<()> {
-        let unexpected =
-            |_| io::Error::other("unsupported CRIU version: it does not create the init process like CRIU 4");
+        let unexpected = |_| {
+            io::Error::other(
+                "unsupported CRIU version: it does not create the init process like CRIU 4",
+            )
+        };
         self.steps.recv_timeout(TRACER_TIMEOUT).map_err(unexpected)?
     }
 }
@@ -83,7 +89,8 @@ impl NamespaceJoiner {
 fn redirect_clone(criu: i32, main: i32, shares: SharedNamespaces) -> io::Result<()> {
     ptrace::await_stop(criu)?;
     let clone = await_clone(criu)?;
-    // CRIU would treat the helper's exit as a failure, so block signals until the helper has been reaped.
+    // CRIU would treat the helper's exit as a failure, so block signals until the helper has been
+    // reaped.
     let mask = ptrace::signal_mask(criu)?;
     ptrace::set_signal_mask(criu, SignalMask::MAX)?;
     ptrace::set_registers(criu, &Registers { orig_rax: u64::MAX, ..clone })?;
@@ -115,8 +122,8 @@ fn await_clone(criu: i32) -> io::Result<Registers> {
     }
 }
 
-/// Runs the ptraced CRIU until a write (to `uid_map` or `gid_map`) fails with `EPERM`, and makes that write
-/// appear to succeed.
+/// Runs the ptraced CRIU until a write (to `uid_map` or `gid_map`) fails with `EPERM`, and makes
+/// that write appear to succeed.
 fn fake_id_map_write(criu: i32) -> io::Result<()> {
     loop {
         let call = next_syscall_stop(criu)?;
@@ -126,8 +133,8 @@ fn fake_id_map_write(criu: i32) -> io::Result<()> {
     }
 }
 
-/// Returns whether a tracee is stopped in syscall `number` with error `errno`. On syscall entry, the error is
-/// `ENOSYS`.
+/// Returns whether a tracee is stopped in syscall `number` with error `errno`. On syscall entry,
+/// the error is `ENOSYS`.
 fn is_syscall_with_errno(call: &Registers, number: i64, errno: i32) -> bool {
     call.orig_rax.cast_signed() == number && call.rax.cast_signed() == -i64::from(errno)
 }
@@ -156,7 +163,8 @@ fn word(value: i32) -> u64 {
     u64::from(value.cast_unsigned())
 }
 
-/// CRIU or one of its forks, ptrace-stopped just after the `syscall` instruction of CRIU's clone3 call.
+/// CRIU or one of its forks, ptrace-stopped just after the `syscall` instruction of CRIU's clone3
+/// call.
 struct CloneTracee {
     pid: i32,
     /// CRIU's registers at its original clone3 call.
@@ -170,8 +178,8 @@ impl CloneTracee {
         self.call(libc::SYS_close, [process, 0]).map(drop)
     }
 
-    /// Repeats CRIU's clone3 call without `CLONE_NEWUSER`. The new process is a sibling of this tracee
-    /// (`CLONE_PARENT`).
+    /// Repeats CRIU's clone3 call without `CLONE_NEWUSER`. The new process is a sibling of this
+    /// tracee (`CLONE_PARENT`).
     fn clone_sibling(&self) -> io::Result<Self> {
         let kept = flags(self.pid, &self.clone)? & !word(libc::CLONE_NEWUSER);
         let flags = kept | word(libc::CLONE_PARENT | libc::CLONE_PTRACE);
@@ -188,29 +196,44 @@ impl CloneTracee {
         Ok(Self { pid, clone: self.clone })
     }
 
-    /// Kills and reaps a child of this tracee. The parent can reap it only after the tracer has seen it exit.
+    /// Kills and reaps a child of this tracee. The parent can reap it only after the tracer has
+    /// seen it exit.
     fn reap(&self, child: &Self) -> io::Result<()> {
         kill(Pid::from_raw(child.pid), Signal::SIGKILL)?;
         waitpid(Pid::from_raw(child.pid), Some(WaitPidFlag::__WALL))?;
         self.call(libc::SYS_wait4, [word(child.pid), 0]).map(drop)
     }
 
-    /// Makes the ptraced process execute a syscall with two arguments. Arguments three to five are zero.
+    /// Makes the ptraced process execute a syscall with two arguments. Arguments three to five are
+    /// zero.
     fn call(&self, number: i64, [rdi, rsi]: [u64; 2]) -> io::Result<i32> {
         let rip = self.clone.rip - SYSCALL_BYTES;
         let rax = number.cast_unsigned();
-        let call = Registers { rip, rax, orig_rax: u64::MAX, rdi, rsi, rdx: 0, r10: 0, r8: 0, ..self.clone };
+        let call = Registers {
+            rip,
+            rax,
+            orig_rax: u64::MAX,
+            rdi,
+            rsi,
+            rdx: 0,
+            r10: 0,
+            r8: 0,
+            ..self.clone
+        };
         ptrace::set_registers(self.pid, &call)?;
         next_syscall_stop(self.pid)?;
-        let result =
-            i32::try_from(next_syscall_stop(self.pid)?.rax.cast_signed()).map_err(io::Error::other)?;
+        let result = i32::try_from(next_syscall_stop(self.pid)?.rax.cast_signed())
+            .map_err(io::Error::other)?;
         if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(result) }
     }
 
-    /// Sets up the tracee as if CRIU's original clone3 call had returned `result`, and restores its signal
-    /// mask.
+    /// Sets up the tracee as if CRIU's original clone3 call had returned `result`, and restores its
+    /// signal mask.
     fn set_clone_result(&self, result: u64, mask: SignalMask) -> io::Result<()> {
-        ptrace::set_registers(self.pid, &Registers { rax: result, orig_rax: u64::MAX, ..self.clone })?;
+        ptrace::set_registers(
+            self.pid,
+            &Registers { rax: result, orig_rax: u64::MAX, ..self.clone },
+        )?;
         ptrace::set_signal_mask(self.pid, mask)
     }
 }

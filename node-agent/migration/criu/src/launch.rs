@@ -1,15 +1,15 @@
 //! Locates and starts CRIU, and queries its version and features.
 
-use crate::rpc::{CriuRequest, Kind, VersionNumbers, feature_check};
 use std::path::{Path, PathBuf};
 use std::{env, fmt};
 
+use dray_linux::error::OsContext;
 use thiserror::Error;
 
 use crate::cache::{KernelCache, KernelCacheError};
 use crate::jail::{BindMode, Jail};
+use crate::rpc::{CriuRequest, Kind, VersionNumbers, feature_check};
 use crate::session::{CriuEnvironment, CriuSession, CriuSessionError};
-use dray_linux::error::OsContext;
 
 /// Environment variable with the path of the CRIU binary. It overrides all other search locations.
 pub const CRIU_PATH_ENV: &str = "DRAY_CRIU";
@@ -43,7 +43,8 @@ pub enum CriuError {
         cause: CriuSessionError,
     },
     #[error(
-        "{program} is CRIU {version}, but {CRIU_VERSION_MIN} or later is required: run deploy/setup-host.sh"
+        "{program} is CRIU {version}, but {CRIU_VERSION_MIN} or later is required: run \
+         deploy/setup-host.sh"
     )]
     TooOld { program: PathBuf, version: CriuVersion },
 }
@@ -63,7 +64,8 @@ impl fmt::Display for CriuVersion {
 }
 
 impl Criu {
-    /// Locates the CRIU binary: the path in `DRAY_CRIU` if set, otherwise the one that Dray has installed, then `PATH`.
+    /// Locates the CRIU binary: the path in `DRAY_CRIU` if set, otherwise the one that Dray has
+    /// installed, then `PATH`.
     pub fn find() -> Result<Self, CriuError> {
         let mut tried = Vec::new();
         for program in candidates() {
@@ -87,19 +89,19 @@ impl Criu {
         &self.program
     }
 
-    /// Populates CRIU's kernel feature cache, which saves 30 to 45 ms on every later CRIU start. Call this at
-    /// agent startup and before a restore.
+    /// Populates CRIU's kernel feature cache, which saves 30 to 45 ms on every later CRIU start.
+    /// Call this at agent startup and before a restore.
     ///
     /// # Errors
-    /// Fails if CRIU cannot be started or the cache cannot be stored. CRIU still works without the cache,
-    /// only slower.
+    /// Fails if CRIU cannot be started or the cache cannot be stored. CRIU still works without the
+    /// cache, only slower.
     pub fn warm_cache(&mut self) -> Result<(), KernelCacheError> {
         self.cache = KernelCache::warm(&self.program)?;
         Ok(())
     }
 
-    /// Starts a CRIU process with the given namespaces, cgroups and mounts. The process then waits for a
-    /// request.
+    /// Starts a CRIU process with the given namespaces, cgroups and mounts. The process then waits
+    /// for a request.
     pub fn start(&self, environment: CriuEnvironment) -> Result<CriuSession, CriuSessionError> {
         let mut setup = environment.setup()?;
         setup.mounts.extend(self.cache.mount());
@@ -128,7 +130,8 @@ impl Criu {
     /// # Errors
     /// Fails if CRIU cannot be started or is too old.
     pub fn version(&self) -> Result<CriuVersion, CriuError> {
-        let query_error = |cause: CriuSessionError| CriuError::Query { program: self.program.clone(), cause };
+        let query_error =
+            |cause: CriuSessionError| CriuError::Query { program: self.program.clone(), cause };
         let mut session = self.start(CriuEnvironment::default()).map_err(query_error)?;
         let request = CriuRequest { keep_open: Some(true), ..CriuRequest::of(Kind::Version) };
         let numbers = session.call(&request).map_err(query_error)?.version.unwrap_or_default();

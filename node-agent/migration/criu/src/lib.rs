@@ -1,7 +1,7 @@
 //! Locates the CRIU binary and drives it over RPC.
 //!
-//! Each RPC session has its own `criu swrk` process and exchanges protobuf messages with it over a socket
-//! pair.
+//! Each RPC session has its own `criu swrk` process and exchanges protobuf messages with it over a
+//! socket pair.
 
 pub mod cache;
 mod cgroups;
@@ -27,7 +27,7 @@ pub use cache::{KernelCache, KernelCacheError};
 pub use launch::{Criu, CriuError, CriuVersion};
 pub use namespaces::SharedNamespaces;
 pub use session::{
-    CriuEnvironment, CriuEvent, CriuNotification, CriuSession, CriuSessionError, HookRefusal, HookResult,
-    refusal,
+    CriuEnvironment, CriuEvent, CriuNotification, CriuSession, CriuSessionError, HookRefusal,
+    HookResult, refusal,
 };
 pub use sys::ChildMount;

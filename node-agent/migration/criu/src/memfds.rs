@@ -1,7 +1,9 @@
-//! Makes CRIU restore existing memfds, which already have their contents, instead of creating new ones.
+//! Makes CRIU restore existing memfds, which already have their contents, instead of creating new
+//! ones.
 //!
-//! CRIU can inherit a memfd only by its name, which isn't unique, and would then share one file offset among all its
-//! descriptors. So the patch turns the memfd into an external regular file, which CRIU reopens for each use.
+//! CRIU can inherit a memfd only by its name, which isn't unique, and would then share one file
+//! offset among all its descriptors. So the patch turns the memfd into an external regular file,
+//! which CRIU reopens for each use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -56,8 +58,12 @@ pub fn inherit_key(key: u64) -> String {
     format!("{INHERIT_KEY_PREFIX}{key}]")
 }
 
-/// Makes the memfds with these keys ([`memfd_key`]) external, and returns the attributes of those that the images use.
-pub fn make_external(images: &Path, keys: &[u64]) -> Result<BTreeMap<u64, MemfdAttributes>, ImagePatchError> {
+/// Makes the memfds with these keys ([`memfd_key`]) external, and returns the attributes of those
+/// that the images use.
+pub fn make_external(
+    images: &Path,
+    keys: &[u64],
+) -> Result<BTreeMap<u64, MemfdAttributes>, ImagePatchError> {
     let mut found = BTreeMap::new();
     let mut key_of_id = BTreeMap::new();
     let path = images.join("memfd.img");
@@ -78,10 +84,14 @@ pub fn make_external(images: &Path, keys: &[u64]) -> Result<BTreeMap<u64, MemfdA
     })?;
     let mut files = BTreeSet::new();
     edit_entries(&images.join("files.img"), |entries| {
-        entries.iter_mut().try_for_each(|entry| convert_file(entry, &key_of_id).map(|id| files.extend(id)))
+        entries
+            .iter_mut()
+            .try_for_each(|entry| convert_file(entry, &key_of_id).map(|id| files.extend(id)))
     })?;
     for path in images_named(images, "fdinfo-")? {
-        edit_entries(&path, |entries| entries.iter_mut().try_for_each(|fd| convert_descriptor(fd, &files)))?;
+        edit_entries(&path, |entries| {
+            entries.iter_mut().try_for_each(|fd| convert_descriptor(fd, &files))
+        })?;
     }
     for path in images_named(images, "mm-")? {
         edit_entries(&path, |entries| {
@@ -125,14 +135,20 @@ fn convert_file(
     Ok(Some(id))
 }
 
-fn convert_descriptor(fd: &mut RawMessage<'_>, files: &BTreeSet<u64>) -> Result<(), MalformedMessage> {
+fn convert_descriptor(
+    fd: &mut RawMessage<'_>,
+    files: &BTreeSet<u64>,
+) -> Result<(), MalformedMessage> {
     if fd.number(DESCRIPTOR_KIND)? == KIND_MEMFD && files.contains(&fd.long(ID)?) {
         fd.set_numbers(DESCRIPTOR_KIND, [KIND_REGULAR]);
     }
     Ok(())
 }
 
-fn convert_mappings(memory: &mut RawMessage<'_>, files: &BTreeSet<u64>) -> Result<(), MalformedMessage> {
+fn convert_mappings(
+    memory: &mut RawMessage<'_>,
+    files: &BTreeSet<u64>,
+) -> Result<(), MalformedMessage> {
     let mut mappings = Vec::new();
     for mapping in memory.messages(MAPPINGS) {
         let mut mapping = mapping?;

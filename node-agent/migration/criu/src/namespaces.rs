@@ -1,16 +1,16 @@
 //! Lets CRIU open the namespaces of a previously restored init process that is not "dumpable".
 //!
 //! A process that changes its user without an exec stops being dumpable (prctl(2)). Opening its
-//! `/proc/PID/ns/*` then requires `CAP_SYS_PTRACE` in the user namespace of its last exec (ptrace(2), "Ptrace
-//! access mode checking"). A restored process is a fork of CRIU, so that namespace is the node's. But during
-//! a dump, a child of CRIU enters the container's user namespace and opens these files from there. The kernel
-//! denies access, and CRIU reports "One or more namespaces doesn't belong to the target user namespace".
+//! `/proc/PID/ns/*` then requires `CAP_SYS_PTRACE` in the user namespace of its last exec
+//! (ptrace(2), "Ptrace access mode checking"). A restored process is a fork of CRIU, so that
+//! namespace is the node's. But during a dump, a child of CRIU enters the container's user
+//! namespace and opens these files from there. The kernel denies access, and CRIU reports "One or
+//! more namespaces doesn't belong to the target user namespace".
 //!
-//! As a workaround, CRIU inherits open descriptors for the namespaces, and a directory of symlinks to those
-//! descriptors is mounted over `/proc/PID/ns` in CRIU's private mount namespace. The container is not
-//! modified and stays non-dumpable.
+//! As a workaround, CRIU inherits open descriptors for the namespaces, and a directory of symlinks
+//! to those descriptors is mounted over `/proc/PID/ns` in CRIU's private mount namespace. The
+//! container is not modified and stays non-dumpable.
 
-use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -18,26 +18,29 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use dray_linux::mount_view::MountView;
+use serde::{Deserialize, Serialize};
+
 use crate::CriuEnvironment;
 use crate::sys::ChildMount;
-use dray_linux::mount_view::MountView;
 
 impl CriuEnvironment {
-    /// Hides from CRIU that `init` has called chroot(2), which CRIU refuses because it takes the container's files and
-    /// mounts from `/proc/PID`. `view` must outlive the dump.
+    /// Hides from CRIU that `init` has called chroot(2), which CRIU refuses because it takes the
+    /// container's files and mounts from `/proc/PID`. `view` must outlive the dump.
     pub fn hide_chroot(&mut self, init: i32, view: &MountView) -> io::Result<()> {
         for name in ["root", "mountinfo"] {
-            self.mounts.push(bind(&view.dir().join(name), format!("/proc/{init}/{name}").as_ref())?);
+            self.mounts
+                .push(bind(&view.dir().join(name), format!("/proc/{init}/{name}").as_ref())?);
         }
         Ok(())
     }
 
-    /// Lets CRIU open the namespaces of `init` from any user namespace. Any symlinks needed for that are
-    /// created in `dir`.
+    /// Lets CRIU open the namespaces of `init` from any user namespace. Any symlinks needed for
+    /// that are created in `dir`.
     pub fn expose_namespaces(&mut self, init: i32, dir: &Path) -> io::Result<()> {
         let namespaces = PathBuf::from(format!("/proc/{init}/ns"));
-        // The `/proc` files of a non-dumpable process are owned by root of the user namespace of its last
-        // exec (proc_pid(5)). If the process has exited, CRIU reports that.
+        // The `/proc` files of a non-dumpable process are owned by root of the user namespace of
+        // its last exec (proc_pid(5)). If the process has exited, CRIU reports that.
         if !namespaces.metadata().is_ok_and(|found| found.uid() == 0) {
             return Ok(());
         }
@@ -49,8 +52,12 @@ impl CriuEnvironment {
         for entry in fs::read_dir(&namespaces)? {
             let entry = entry?;
             let namespace = File::open(entry.path())?;
-            // The link is relative, because CRIU also follows it from the container's mount namespace.
-            symlink(format!("../../self/fd/{}", namespace.as_raw_fd()), dir.join(entry.file_name()))?;
+            // The link is relative, because CRIU also follows it from the container's mount
+            // namespace.
+            symlink(
+                format!("../../self/fd/{}", namespace.as_raw_fd()),
+                dir.join(entry.file_name()),
+            )?;
             self.inherit.push(namespace.into());
         }
         self.mounts.push(bind(dir, &namespaces)?);

@@ -5,13 +5,14 @@ use std::path::Path;
 use crate::image::{ImagePatchError, edit_entries, images_named};
 use crate::wire::{MalformedMessage, RawMessage};
 
-/// The field numbers on the way from a `core` image to its extended registers (`core.proto` and `core-x86.proto`).
+/// The field numbers on the way from a `core` image to its extended registers (`core.proto` and
+/// `core-x86.proto`).
 pub const CORE_REGISTERS: u32 = 2;
 pub const REGISTERS_FPU: u32 = 3;
 pub const FPU_XSAVE: u32 = 13;
 
-/// Removes the extended registers of all threads. CRIU refuses them on a CPU without XSAVE, even if they are unused.
-/// The caller must have checked that they are.
+/// Removes the extended registers of all threads. CRIU refuses them on a CPU without XSAVE, even if
+/// they are unused. The caller must have checked that they are.
 pub fn remove_xsave(images: &Path) -> Result<(), ImagePatchError> {
     images_named(images, "core-")?
         .iter()
@@ -38,7 +39,8 @@ mod tests {
     #[test]
     fn keeps_all_other_registers() {
         // Each level has the field 1. The innermost message also has an empty XSAVE area.
-        let mut core = RawMessage::parse(b"\x08\x01\x12\x08\x08\x02\x1a\x04\x08\x03\x6a\x00").unwrap();
+        let mut core =
+            RawMessage::parse(b"\x08\x01\x12\x08\x08\x02\x1a\x04\x08\x03\x6a\x00").unwrap();
         remove_from(&mut core).unwrap();
         assert_eq!(core.encode(), b"\x08\x01\x12\x06\x08\x02\x1a\x02\x08\x03");
         remove_from(&mut RawMessage::default()).unwrap();

@@ -1,5 +1,5 @@
-//! CRIU's RPC messages: the subset of its MIT-licensed `rpc.proto` that this crate uses, with the same field
-//! numbers.
+//! CRIU's RPC messages: the subset of its MIT-licensed `rpc.proto` that this crate uses, with the
+//! same field numbers.
 
 use prost::{Enumeration, Message};
 
@@ -41,7 +41,8 @@ pub enum NetworkLock {
 /// (`--inherit-fd`).
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct InheritFd {
-    /// The dumped resource that CRIU replaces with the inherited descriptor, for example `pipe:[4711]`.
+    /// The dumped resource that CRIU replaces with the inherited descriptor, for example
+    /// `pipe:[4711]`.
     #[prost(string, required, tag = "1")]
     pub key: String,
     /// The descriptor number in the CRIU process.
@@ -52,8 +53,8 @@ pub struct InheritFd {
 /// The options of a CRIU dump or restore request.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct CriuOptions {
-    /// The directory for CRIU's image files, as a descriptor of the RPC *client*, which CRIU opens through
-    /// `/proc/<client>/fd`.
+    /// The directory for CRIU's image files, as a descriptor of the RPC *client*, which CRIU opens
+    /// through `/proc/<client>/fd`.
     #[prost(int32, required, tag = "1")]
     pub images_dir_fd: i32,
     /// Root process of the tree to dump, as a PID in CRIU's PID namespace.
@@ -83,7 +84,8 @@ pub struct CriuOptions {
     /// Allow dumping unlinked open files that still have other hard links.
     #[prost(bool, optional, tag = "18")]
     pub link_remap: Option<bool>,
-    /// File descriptors that CRIU uses during a restore in place of dumped resources, such as pipes.
+    /// File descriptors that CRIU uses during a restore in place of dumped resources, such as
+    /// pipes.
     #[prost(message, repeated, tag = "27")]
     pub inherit_fd: Vec<InheritFd>,
     #[prost(enumeration = "CgroupMode", optional, tag = "34")]
@@ -91,7 +93,8 @@ pub struct CriuOptions {
     /// Paths in the container that CRIU scans to resolve the files of inotify watches.
     #[prost(string, repeated, tag = "36")]
     pub irmap_scan_paths: Vec<String>,
-    /// Resources that CRIU does not dump because the client provides them, for example `mnt[/dev]:dev`.
+    /// Resources that CRIU does not dump because the client provides them, for example
+    /// `mnt[/dev]:dev`.
     #[prost(string, repeated, tag = "37")]
     pub external: Vec<String>,
     /// Namespaces to restore empty, as `CLONE_NEW*` bits.
@@ -181,7 +184,8 @@ pub struct CriuResponse {
 }
 
 impl CriuOptions {
-    /// The options that a dump and its restore have in common. `images` and `logs` are open directories.
+    /// The options that a dump and its restore have in common. `images` and `logs` are open
+    /// directories.
     #[must_use]
     pub fn common(images: i32, logs: i32, log_file: &str, log_level: i32) -> Self {
         Self {
@@ -214,9 +218,13 @@ impl CriuRequest {
     }
 }
 
-/// Builds a feature check request, which also makes CRIU probe the kernel. The RPC session stays open
-/// afterwards.
+/// Builds a feature check request, which also makes CRIU probe the kernel. The RPC session stays
+/// open afterwards.
 pub(crate) fn feature_check() -> CriuRequest {
     let features = CriuFeatures { mem_track: Some(true), lazy_pages: Some(true) };
-    CriuRequest { features: Some(features), keep_open: Some(true), ..CriuRequest::of(Kind::FeatureCheck) }
+    CriuRequest {
+        features: Some(features),
+        keep_open: Some(true),
+        ..CriuRequest::of(Kind::FeatureCheck)
+    }
 }

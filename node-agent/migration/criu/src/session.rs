@@ -5,11 +5,11 @@
 //!      └──► run: request ─► notification ─► reply ─► ... ─► response ─► CRIU exits
 //! ```
 //!
-//! **This module never kills CRIU.** While CRIU holds a container, it ptraces the container's threads and
-//! keeps their TCP sockets in repair mode. A killed CRIU cannot undo that (see `dray_fixups::sockets`). To abort
-//! a session, we close the socket: CRIU treats that as a failed hook, rolls back and exits.
+//! **This module never kills CRIU.** While CRIU holds a container, it ptraces the container's
+//! threads and keeps their TCP sockets in repair mode. A killed CRIU cannot undo that (see
+//! `dray_fixups::sockets`). To abort a session, we close the socket: CRIU treats that as a failed
+//! hook, rolls back and exits.
 
-use dray_process::error::chain;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek};
 use std::mem::MaybeUninit;
@@ -17,21 +17,22 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::{pidfd, wait_either};
+use dray_process::error::chain;
 use prost::Message;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
-    SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags,
+    SendAncillaryBuffer, SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
 use thiserror::Error;
 
 use crate::log::LogTail;
 use crate::rpc::{CriuRequest, CriuResponse, Kind};
 use crate::sys::{self, CgroupNamespaceSetup, ChildSetup};
-use dray_linux::error::{OsContext, OsError};
-use dray_linux::process::{pidfd, wait_either};
 
 /// Size of the RPC receive buffer. CRIU's largest message is a few hundred bytes.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
@@ -43,20 +44,20 @@ pub enum CriuEvent {
     PreDump,
     /// During a dump: CRIU has seized the threads but has not inspected them yet.
     QueryExtFiles,
-    /// During a dump: CRIU's image files are complete and the container's threads are stopped. If the hook
-    /// returns an error, CRIU releases the threads; otherwise it kills them.
+    /// During a dump: CRIU's image files are complete and the container's threads are stopped. If
+    /// the hook returns an error, CRIU releases the threads; otherwise it kills them.
     PostDump,
     /// During a restore: CRIU has read its image files.
     PreRestore,
-    /// During a CRIU restore: the container's init process exists in its namespaces and has no children yet.
-    /// Its network namespace is empty.
+    /// During a CRIU restore: the container's init process exists in its namespaces and has no
+    /// children yet. Its network namespace is empty.
     SetupNamespaces,
     /// During a CRIU restore: the container's mounts and all its other namespaces exist.
     PostSetupNamespaces,
     /// During a restore: CRIU hands over the file descriptor of a pseudoterminal master.
     OrphanPtsMaster,
-    /// During a restore: the container is fully restored but has not run yet. **This is the last chance to
-    /// abort.**
+    /// During a restore: the container is fully restored but has not run yet. **This is the last
+    /// chance to abort.**
     PostRestore,
     /// During a restore: CRIU is about to resume the container and ignores the reply.
     PreResume,
@@ -154,8 +155,8 @@ pub enum CriuSessionError {
 pub struct CriuEnvironment {
     /// The network namespace for CRIU, for example `/proc/4711/ns/net`.
     pub network: Option<PathBuf>,
-    /// Cgroup directories that become the roots of CRIU's new cgroup namespace. CRIU itself stays in the
-    /// caller's cgroups.
+    /// Cgroup directories that become the roots of CRIU's new cgroup namespace. CRIU itself stays
+    /// in the caller's cgroups.
     pub cgroups: Vec<PathBuf>,
     /// Descriptors that CRIU inherits, under the same numbers as in this process.
     pub inherit: Vec<OwnedFd>,
@@ -179,16 +180,19 @@ pub struct CriuSession {
 impl CriuEnvironment {
     pub(super) fn setup(self) -> Result<ChildSetup, OsError> {
         let network = self.network.map(|path| open(&path, OFlags::RDONLY)).transpose()?;
-        let cgroups = if self.cgroups.is_empty() { None } else { Some(open_cgroup_procs(&self.cgroups)?) };
+        let cgroups =
+            if self.cgroups.is_empty() { None } else { Some(open_cgroup_procs(&self.cgroups)?) };
         Ok(ChildSetup { inherit: self.inherit, network, cgroups, mounts: self.mounts, jail: None })
     }
 }
 
-/// Opens two `cgroup.procs` files per cgroup hierarchy: that of the cgroup which CRIU joins briefly to make
-/// it the root of its cgroup namespace, and that of this process's cgroup, to which CRIU then returns.
+/// Opens two `cgroup.procs` files per cgroup hierarchy: that of the cgroup which CRIU joins briefly
+/// to make it the root of its cgroup namespace, and that of this process's cgroup, to which CRIU
+/// then returns.
 fn open_cgroup_procs(dirs: &[PathBuf]) -> Result<CgroupNamespaceSetup, OsError> {
     let open_procs = |dir: &Path| open(&dir.join("cgroup.procs"), OFlags::WRONLY);
-    let back = crate::cgroups::own_cgroups(dirs).context("find the cgroups that CRIU will run in")?;
+    let back =
+        crate::cgroups::own_cgroups(dirs).context("find the cgroups that CRIU will run in")?;
     Ok(CgroupNamespaceSetup {
         root_procs: dirs.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
         original_procs: back.iter().map(|dir| open_procs(dir)).collect::<Result<_, _>>()?,
@@ -217,7 +221,14 @@ impl CriuSession {
         sys::prepare(&mut command, setup);
         let child = command.spawn()?;
         let process = pidfd(child.id().cast_signed())?;
-        Ok(Self { socket: Some(ours), child, process, stderr, log: PathBuf::new(), is_at_hook: false })
+        Ok(Self {
+            socket: Some(ours),
+            child,
+            process,
+            stderr,
+            log: PathBuf::new(),
+            is_at_hook: false,
+        })
     }
 
     /// Returns the PID of the CRIU process.
@@ -231,8 +242,8 @@ impl CriuSession {
         self.run(request, Path::new(""), &mut |_| Ok(()))
     }
 
-    /// Sends `request` to CRIU, passes each notification to `hook`, and returns the final response. `log` is
-    /// the path of CRIU's log file.
+    /// Sends `request` to CRIU, passes each notification to `hook`, and returns the final response.
+    /// `log` is the path of CRIU's log file.
     ///
     /// # Errors
     /// Fails if `hook` refuses, CRIU reports a failure, or CRIU exits without responding
@@ -321,24 +332,32 @@ impl CriuSession {
         let bytes = request.encode_to_vec();
         let socket = self.socket.as_ref().ok_or(Errno::PIPE)?;
         let parts = [IoSlice::new(&bytes)];
-        retry_on_intr(|| sendmsg(socket, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL))
-            .map(drop)
+        retry_on_intr(|| {
+            sendmsg(socket, &parts, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)
+        })
+        .map(drop)
     }
 
-    /// Receives the next message, or `None` if CRIU has closed the socket or exited. Exit is checked
-    /// separately, because restored processes may keep CRIU's end of the socket open.
+    /// Receives the next message, or `None` if CRIU has closed the socket or exited. Exit is
+    /// checked separately, because restored processes may keep CRIU's end of the socket open.
     fn receive(&self) -> Result<Option<(CriuResponse, Option<OwnedFd>)>, CriuSessionError> {
         let mut bytes = vec![0_u8; RECEIVE_BUFFER_BYTES];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let Some(socket) = &self.socket else { return Ok(None) };
-        let [has_message, _] = wait_either(socket, &self.process).context("wait for CRIU's response")?;
+        let [has_message, _] =
+            wait_either(socket, &self.process).context("wait for CRIU's response")?;
         // A message that CRIU sent before exiting is still received.
         if !has_message {
             return Ok(None);
         }
         let received = retry_on_intr(|| {
-            recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut control, RecvFlags::CMSG_CLOEXEC)
+            recvmsg(
+                socket,
+                &mut [IoSliceMut::new(&mut bytes)],
+                &mut control,
+                RecvFlags::CMSG_CLOEXEC,
+            )
         });
         let received = match received {
             Err(Errno::CONNRESET | Errno::PIPE) => return Ok(None),
@@ -367,11 +386,12 @@ impl CriuSession {
         CriuSessionError::Exited { status, stderr, log: LogTail::read(&self.log) }
     }
 
-    /// Closes the RPC socket, waits for CRIU to exit on its own and returns its exit status as text.
+    /// Closes the RPC socket, waits for CRIU to exit on its own and returns its exit status as
+    /// text.
     fn close_and_wait(&mut self) -> String {
         drop(self.socket.take());
-        // If another of our threads is ptracing CRIU, waiting here would consume its ptrace stops. So poll
-        // the pidfd and call wait only after CRIU has exited.
+        // If another of our threads is ptracing CRIU, waiting here would consume its ptrace stops.
+        // So poll the pidfd and call wait only after CRIU has exited.
         let mut ended = [PollFd::new(&self.process, PollFlags::IN)];
         let _ended = retry_on_intr(|| poll(&mut ended, None));
         match self.child.wait() {
@@ -388,7 +408,8 @@ impl Drop for CriuSession {
     }
 }
 
-/// Converts an error and its causes into the text-only error with which a hook aborts a CRIU dump or restore.
+/// Converts an error and its causes into the text-only error with which a hook aborts a CRIU dump
+/// or restore.
 pub fn refusal(error: &dyn std::error::Error) -> HookRefusal {
     HookRefusal { reason: chain(error) }
 }

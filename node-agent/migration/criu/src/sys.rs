@@ -16,8 +16,8 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use crate::jail::Jail;
 
-/// The setup that a child process performs between fork and exec. Everything is opened and allocated before
-/// the fork.
+/// The setup that a child process performs between fork and exec. Everything is opened and
+/// allocated before the fork.
 #[derive(Debug, Default)]
 pub(crate) struct ChildSetup {
     /// Descriptors that stay open across exec and keep their numbers.
@@ -26,22 +26,22 @@ pub(crate) struct ChildSetup {
     pub(crate) network: Option<OwnedFd>,
     /// The cgroup namespace that the child process creates before exec.
     pub(crate) cgroups: Option<CgroupNamespaceSetup>,
-    /// Mounts that the child process creates in a new mount namespace. With no mounts and no `jail`, it stays
-    /// in its parent's mount namespace.
+    /// Mounts that the child process creates in a new mount namespace. With no mounts and no
+    /// `jail`, it stays in its parent's mount namespace.
     pub(crate) mounts: Vec<ChildMount>,
     /// The minimal root filesystem that the child process pivots into, in a new mount namespace.
     pub(crate) jail: Option<Jail>,
 }
 
-/// Describes a new cgroup namespace. The child temporarily joins other cgroups so that they become the
-/// namespace's roots.
+/// Describes a new cgroup namespace. The child temporarily joins other cgroups so that they become
+/// the namespace's roots.
 #[derive(Debug)]
 pub(crate) struct CgroupNamespaceSetup {
     /// The `cgroup.procs` files of the cgroups that become the new cgroup namespace's roots.
     pub(crate) root_procs: Vec<OwnedFd>,
-    /// The `cgroup.procs` files of the cgroups that the child process returns to after creating its cgroup
-    /// namespace. They are opened in advance, because inside that namespace they may be invisible or, with
-    /// `nsdelegate`, inaccessible.
+    /// The `cgroup.procs` files of the cgroups that the child process returns to after creating its
+    /// cgroup namespace. They are opened in advance, because inside that namespace they may be
+    /// invisible or, with `nsdelegate`, inaccessible.
     pub(crate) original_procs: Vec<OwnedFd>,
 }
 
@@ -57,8 +57,8 @@ pub struct ChildMount {
 }
 
 impl ChildSetup {
-    /// Performs the setup in the forked child. Must only make system calls, because locks held by the
-    /// parent's other threads are never released in the child.
+    /// Performs the setup in the forked child. Must only make system calls, because locks held by
+    /// the parent's other threads are never released in the child.
     fn perform(&self) -> io::Result<()> {
         for fd in &self.inherit {
             fcntl(fd, FcntlArg::F_SETFD(FdFlag::empty()))?;
@@ -74,7 +74,13 @@ impl ChildSetup {
         }
         if !self.mounts.is_empty() || self.jail.is_some() {
             unshare(CloneFlags::CLONE_NEWNS)?;
-            mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
+            mount(
+                None::<&str>,
+                "/",
+                None::<&str>,
+                MsFlags::MS_REC | MsFlags::MS_SLAVE,
+                None::<&str>,
+            )?;
             self.mounts.iter().try_for_each(ChildMount::perform)?;
             self.jail.iter().try_for_each(Jail::enter)?;
         }
@@ -103,8 +109,8 @@ impl ChildMount {
     }
 }
 
-/// Moves the calling process into the cgroups with these `cgroup.procs` files. The kernel interprets "0" as
-/// the writing process.
+/// Moves the calling process into the cgroups with these `cgroup.procs` files. The kernel
+/// interprets "0" as the writing process.
 fn enter(procs_files: &[OwnedFd]) -> io::Result<()> {
     for procs_file in procs_files {
         write(procs_file, b"0")?;
@@ -114,8 +120,9 @@ fn enter(procs_files: &[OwnedFd]) -> io::Result<()> {
 
 /// Makes the child process of `command` perform `setup` before exec.
 pub(crate) fn prepare(command: &mut Command, setup: ChildSetup) {
-    // SAFETY: the closure runs in the forked child and calls only `perform`, which makes system calls on data that was
-    // allocated before the fork: it allocates nothing, takes no lock and reads no environment.
+    // SAFETY: the closure runs in the forked child and calls only `perform`, which makes system
+    // calls on data that was allocated before the fork: it allocates nothing, takes no lock and
+    // reads no environment.
     unsafe {
         command.pre_exec(move || setup.perform());
     }

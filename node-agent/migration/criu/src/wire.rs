@@ -1,8 +1,8 @@
 //! A strict, field-by-field protobuf codec for the messages in CRIU's images.
 //!
-//! Image validation must see the same values as CRIU. Protobuf libraries differ in how they handle duplicate
-//! fields, oversized integers and strings with a NUL byte, so this parser rejects all three. Unlike prost, it
-//! preserves unknown fields, so that an image can be rewritten.
+//! Image validation must see the same values as CRIU. Protobuf libraries differ in how they handle
+//! duplicate fields, oversized integers and strings with a NUL byte, so this parser rejects all
+//! three. Unlike prost, it preserves unknown fields, so that an image can be rewritten.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -15,8 +15,8 @@ use thiserror::Error;
 /// Size limit for a CRIU image file that is read for validation before a restore.
 pub const IMAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// Maximum number of fields in one protobuf message. Bounds memory use, because a parsed field is larger than
-/// its encoding.
+/// Maximum number of fields in one protobuf message. Bounds memory use, because a parsed field is
+/// larger than its encoding.
 const FIELDS_MAX: usize = 1 << 20;
 
 /// An error parsing a protobuf message in a CRIU image.
@@ -40,18 +40,20 @@ enum Value<'a> {
     Bytes(Cow<'a, [u8]>),
 }
 
-/// Parses the length-prefixed protobuf entries of a CRIU image. `body` is the part after the magic numbers.
+/// Parses the length-prefixed protobuf entries of a CRIU image. `body` is the part after the magic
+/// numbers.
 pub fn entries(body: &[u8]) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
     split_body(body).map(|entry| RawMessage::parse(entry?))
 }
 
-/// Splits the body of a CRIU image into its encoded entries, each of which follows its 32-bit length.
+/// Splits the body of a CRIU image into its encoded entries, each of which follows its 32-bit
+/// length.
 pub fn split_body(mut body: &[u8]) -> impl Iterator<Item = Result<&[u8], MalformedMessage>> {
     std::iter::from_fn(move || {
         let rest = Some(std::mem::take(&mut body)).filter(|rest| !rest.is_empty())?;
         let parts = rest.split_first_chunk();
-        let parts =
-            parts.and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
+        let parts = parts
+            .and_then(|(length, rest)| rest.split_at_checked(u32::from_le_bytes(*length) as usize));
         let Some((entry, rest)) = parts else { return Some(Err(MalformedMessage::Corrupt)) };
         body = rest;
         Some(Ok(entry))
@@ -130,9 +132,13 @@ impl<'a> RawMessage<'a> {
     }
 
     /// Parses the nested messages in a repeated protobuf field.
-    pub fn messages(&self, field: u32) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
-        self.values(field)
-            .map(move |value| RawMessage::parse(value.bytes().ok_or(MalformedMessage::Field(field))?))
+    pub fn messages(
+        &self,
+        field: u32,
+    ) -> impl Iterator<Item = Result<RawMessage<'_>, MalformedMessage>> {
+        self.values(field).map(move |value| {
+            RawMessage::parse(value.bytes().ok_or(MalformedMessage::Field(field))?)
+        })
     }
 
     /// Returns the file path in a required protobuf field.
@@ -214,9 +220,14 @@ fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Value<'a>)> {
     let number = decode_varint(rest).ok()?;
     let value = match wire {
         WireType::Varint => Value::Number(number),
-        WireType::LengthDelimited => Value::Bytes(rest.split_off(..usize::try_from(number).ok()?)?.into()),
+        WireType::LengthDelimited => {
+            Value::Bytes(rest.split_off(..usize::try_from(number).ok()?)?.into())
+        }
         // No message that image validation reads uses these wire types.
-        WireType::SixtyFourBit | WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => {
+        WireType::SixtyFourBit
+        | WireType::ThirtyTwoBit
+        | WireType::StartGroup
+        | WireType::EndGroup => {
             return None;
         }
     };

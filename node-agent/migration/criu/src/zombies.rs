@@ -1,7 +1,8 @@
-//! Works around a CRIU bug: a restore hangs if a zombie's session leader is also a zombie. Daemons leave such pairs
-//! behind under an init that doesn't reap orphans.
+//! Works around a CRIU bug: a restore hangs if a zombie's session leader is also a zombie. Daemons
+//! leave such pairs behind under an init that doesn't reap orphans.
 //!
-//! The patch moves such a zombie into the session and process group of its parent, who can still wait for it.
+//! The patch moves such a zombie into the session and process group of its parent, who can still
+//! wait for it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -54,7 +55,10 @@ fn exit_status(images: &Path, pid: u32) -> Option<u32> {
 }
 
 /// Parents are listed before their children.
-fn patch(tree: &mut [RawMessage<'_>], is_zombie: impl Fn(u32) -> bool) -> Result<(), MalformedMessage> {
+fn patch(
+    tree: &mut [RawMessage<'_>],
+    is_zombie: impl Fn(u32) -> bool,
+) -> Result<(), MalformedMessage> {
     let mut memberships = BTreeMap::new();
     for process in tree {
         let pid = process.number(PID)?;

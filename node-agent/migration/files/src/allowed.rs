@@ -1,13 +1,13 @@
-//! Policy for the entries of a directory tree received from another node. The agent creates them as root, so
-//! it must not create anything that the container itself couldn't have.
+//! Policy for the entries of a directory tree received from another node. The agent creates them as
+//! root, so it must not create anything that the container itself couldn't have.
 
 use std::ops::Range;
 
 use crate::attributes::{ORIGIN, ORIGIN_BYTES, is_local};
 use crate::record::{Attribute, Entry, EntryKind};
 
-/// Restrictions on the file types, owners and extended attributes in a directory tree received from another
-/// node.
+/// Restrictions on the file types, owners and extended attributes in a directory tree received from
+/// another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TreePolicy {
     pub purpose: TreePurpose,
@@ -15,7 +15,8 @@ pub struct TreePolicy {
     pub owners: Vec<Range<u32>>,
 }
 
-/// How a transferred directory tree is used, which determines the file types and attributes it may contain.
+/// How a transferred directory tree is used, which determines the file types and attributes it may
+/// contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TreePurpose {
     /// A container's writable layer: an overlayfs upper directory.
@@ -27,14 +28,15 @@ pub enum TreePurpose {
 }
 
 impl TreePolicy {
-    /// Returns the reason why a received file's type, owner or extended attributes are forbidden, if they
-    /// are.
+    /// Returns the reason why a received file's type, owner or extended attributes are forbidden,
+    /// if they are.
     pub(super) fn violation(&self, entry: &Entry) -> Option<String> {
         if self.purpose == TreePurpose::PlainFiles && !is_plain_file(entry) {
             return Some("must be a regular file without setuid or setgid bits".to_owned());
         }
         match entry.kind() {
-            // The link target was already checked, and a hard link entry has no metadata of its own.
+            // The link target was already checked, and a hard link entry has no metadata of its
+            // own.
             EntryKind::HardLink => return None,
             // An overlayfs whiteout. Any user may create one, and it can't be opened.
             EntryKind::CharacterDevice if (entry.major, entry.minor) == (0, 0) => {}
@@ -49,17 +51,21 @@ impl TreePolicy {
             | EntryKind::Unknown => {}
         }
         // A log or CRIU image may have inherited its group from a directory on the source node.
-        let mut ids =
-            [entry.uid].into_iter().chain((self.purpose != TreePurpose::PlainFiles).then_some(entry.gid));
+        let mut ids = [entry.uid]
+            .into_iter()
+            .chain((self.purpose != TreePurpose::PlainFiles).then_some(entry.gid));
         if let Some(id) = ids.find(|id| !self.owners.iter().any(|range| range.contains(id))) {
-            return Some(format!("is owned by ID {id}, which is outside the container's ID ranges"));
+            return Some(format!(
+                "is owned by ID {id}, which is outside the container's ID ranges"
+            ));
         }
         let attribute = entry.attributes.iter().find(|attribute| !self.allows(entry, attribute))?;
         Some(format!("has the forbidden extended attribute {}", attribute.name.escape_ascii()))
     }
 
     fn allows(&self, entry: &Entry, Attribute { name, value }: &Attribute) -> bool {
-        let is_overlaid = self.purpose == TreePurpose::Layer && entry.kind() == EntryKind::Directory;
+        let is_overlaid =
+            self.purpose == TreePurpose::Layer && entry.kind() == EntryKind::Directory;
         match name.as_slice() {
             b"trusted.overlay.opaque" | b"trusted.overlay.impure" => is_overlaid,
             // Overlayfs looks for the origin only in the layers of the container's own image.
@@ -70,7 +76,11 @@ impl TreePolicy {
             }
             b"security.capability" => self.purpose != TreePurpose::PlainFiles,
             // Node-local attributes are harmless, because they are never written.
-            name => name.starts_with(b"user.") || name.starts_with(b"system.posix_acl_") || is_local(name),
+            name => {
+                name.starts_with(b"user.")
+                    || name.starts_with(b"system.posix_acl_")
+                    || is_local(name)
+            }
         }
     }
 }

@@ -1,7 +1,6 @@
-//! Validates and applies, on the migration's target node, the records of one file transfer round (one
-//! incremental pass over a directory tree).
+//! Validates and applies, on the migration's target node, the records of one file transfer round
+//! (one incremental pass over a directory tree).
 
-use crate::error::{TreeApplyError, failed, invalid_stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -12,6 +11,7 @@ use rustix::io::{Errno, pwrite};
 use crate::FileRoundStats;
 use crate::blocks::BlockChecksums;
 use crate::create::{remove_node, reopen, set_metadata, set_times};
+use crate::error::{TreeApplyError, failed, invalid_stream};
 use crate::inodes::Numbering;
 use crate::record::{
     BLOCK_BYTES, Block, End, Entry, EntryKind, Hole, Remove, TreeRecord, path_of, split_checked,
@@ -22,16 +22,16 @@ use crate::tree::TreeModel;
 /// The unit of `st_blocks` (stat(2)).
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Applies the records of one file transfer round to the target node's file system, and mirrors every change
-/// in the in-memory model `tree`.
+/// Applies the records of one file transfer round to the target node's file system, and mirrors
+/// every change in the in-memory model `tree`.
 pub(super) struct RoundApplier<'a> {
     root: &'a TreeRoot,
     tree: &'a mut TreeModel,
     numbering: &'a mut Numbering,
     parent: ParentCache,
     open: Option<OpenFile>,
-    /// Directories whose modification times are set only at the end of the file transfer round, because
-    /// changing a child would overwrite them.
+    /// Directories whose modification times are set only at the end of the file transfer round,
+    /// because changing a child would overwrite them.
     directories: BTreeMap<Vec<u8>, Entry>,
     /// Limit on the total disk usage of all received files.
     max_bytes: u64,
@@ -45,8 +45,8 @@ struct OpenFile {
     blocks: BlockChecksums,
     /// File offset at which the last received data block or hole ends.
     end: u64,
-    /// File blocks below this index were touched in this transfer round, so their old checksums have been
-    /// discarded.
+    /// File blocks below this index were touched in this transfer round, so their old checksums
+    /// have been discarded.
     touched_blocks: u64,
     /// Bytes written to the file in this transfer round.
     written_bytes: u64,
@@ -77,9 +77,12 @@ impl<'a> RoundApplier<'a> {
         self.summary
     }
 
-    /// Applies one file transfer record. If it is the round's final record, which holds the expected digest
-    /// of the directory tree, returns it.
-    pub(super) fn apply_record(&mut self, record: TreeRecord<'_>) -> Result<Option<End>, TreeApplyError> {
+    /// Applies one file transfer record. If it is the round's final record, which holds the
+    /// expected digest of the directory tree, returns it.
+    pub(super) fn apply_record(
+        &mut self,
+        record: TreeRecord<'_>,
+    ) -> Result<Option<End>, TreeApplyError> {
         match record {
             TreeRecord::Start(_) => return invalid_stream("duplicate start record"),
             TreeRecord::Reserve(entry) => self.numbering.reserve(&entry, self.max_bytes)?,
@@ -103,8 +106,11 @@ impl<'a> RoundApplier<'a> {
         };
 
         let parent = open_parent(&mut self.parent, self.root, &remove.path)?;
-        let removed =
-            if gone.is_some() { self.numbering.remove_last(parent, name) } else { remove_node(parent, name) };
+        let removed = if gone.is_some() {
+            self.numbering.remove_last(parent, name)
+        } else {
+            remove_node(parent, name)
+        };
         removed.map_err(|cause| failed("remove", &remove.path, cause))?;
 
         if kind == EntryKind::Directory {
@@ -128,13 +134,16 @@ impl<'a> RoundApplier<'a> {
         }
         split_checked(&entry.path)?;
         // The staging directory of a tmpfs exists without being part of the tree.
-        if matches!(self.numbering, Numbering::Tmpfs { .. }) && self.tree.node(parent(&entry.path)).is_none()
+        if matches!(self.numbering, Numbering::Tmpfs { .. })
+            && self.tree.node(parent(&entry.path)).is_none()
         {
             return invalid_stream("entry in a directory that does not exist");
         }
         let compatible = self.tree.node(&entry.path).map(|(_, node)| node.is_compatible(&entry));
         match (compatible, entry.kind()) {
-            (Some(false), _) => invalid_stream("entry conflicts with an existing one that was not removed"),
+            (Some(false), _) => {
+                invalid_stream("entry conflicts with an existing one that was not removed")
+            }
             (_, EntryKind::Unknown) => invalid_stream("unknown entry type"),
             (Some(true), EntryKind::HardLink) => invalid_stream("hard link path already exists"),
             (Some(true), EntryKind::File) => self.reopen(entry),
@@ -149,8 +158,8 @@ impl<'a> RoundApplier<'a> {
         }
     }
 
-    /// Applies the metadata of a received directory entry without changing its content. A directory's
-    /// modification time is deferred to the end of the transfer round.
+    /// Applies the metadata of a received directory entry without changing its content. A
+    /// directory's modification time is deferred to the end of the transfer round.
     fn apply_metadata(&mut self, entry: Entry) -> Result<(), TreeApplyError> {
         let (parent, name) = self.locate(&entry.path)?;
         set_metadata(parent, name, &entry)?;
@@ -173,7 +182,8 @@ impl<'a> RoundApplier<'a> {
             return invalid_stream("hard link to a directory");
         }
         let directory = self.root.directory(&path_of(parent(&entry.target)));
-        let directory = directory.map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
+        let directory =
+            directory.map_err(|cause| failed("open directory", parent(&entry.target), cause))?;
         let (parent, name) = self.locate(&entry.path)?;
         // Without AT_SYMLINK_FOLLOW, this links to a symlink itself and not to its target.
         linkat(&directory, other, parent, name, AtFlags::empty())
@@ -207,10 +217,17 @@ impl<'a> RoundApplier<'a> {
         self.open(fd, entry, blocks)
     }
 
-    fn open(&mut self, fd: OwnedFd, entry: Entry, mut blocks: BlockChecksums) -> Result<(), TreeApplyError> {
-        ftruncate(&fd, entry.size).map_err(|cause| failed("set the size of", &entry.path, cause))?;
+    fn open(
+        &mut self,
+        fd: OwnedFd,
+        entry: Entry,
+        mut blocks: BlockChecksums,
+    ) -> Result<(), TreeApplyError> {
+        ftruncate(&fd, entry.size)
+            .map_err(|cause| failed("set the size of", &entry.path, cause))?;
         blocks.truncate(entry.size);
-        self.open = Some(OpenFile { fd, entry, blocks, end: 0, touched_blocks: 0, written_bytes: 0 });
+        self.open =
+            Some(OpenFile { fd, entry, blocks, end: 0, touched_blocks: 0, written_bytes: 0 });
         Ok(())
     }
 
@@ -238,8 +255,8 @@ impl<'a> RoundApplier<'a> {
         };
         file.advance(hole.offset, hole.length)?;
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        // Punch whole blocks, even at the end of the file: the kernel keeps a page that is only partly
-        // punched.
+        // Punch whole blocks, even at the end of the file: the kernel keeps a page that is only
+        // partly punched.
         let end = file.blocks.range(file.touched_blocks - 1).end;
         let length = if file.end == file.entry.size { end - hole.offset } else { hole.length };
         fallocate(&file.fd, flags, hole.offset, length)
@@ -254,7 +271,8 @@ impl<'a> RoundApplier<'a> {
         set_times(parent, name, &entry)?;
         let stat = fstat(&fd).map_err(|cause| failed("stat", &entry.path, cause))?;
         let id = self.tree.put(&entry, blocks);
-        self.tree.set_stored_bytes(id, u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES);
+        self.tree
+            .set_stored_bytes(id, u64::try_from(stat.st_blocks).unwrap_or(0) * STAT_BLOCK_BYTES);
         Ok(())
     }
 
@@ -286,8 +304,9 @@ fn open_parent<'c>(
 }
 
 impl OpenFile {
-    /// Checks that the next received data block or hole is in order and within the file, and advances past
-    /// it. Discards the old checksums of blocks that it touches for the first time in this transfer round.
+    /// Checks that the next received data block or hole is in order and within the file, and
+    /// advances past it. Discards the old checksums of blocks that it touches for the first time in
+    /// this transfer round.
     fn advance(&mut self, offset: u64, length: u64) -> Result<(), TreeApplyError> {
         let end = offset.checked_add(length).filter(|end| *end <= self.entry.size);
         let Some(end) = end else { return invalid_stream("file data beyond the end of the file") };
@@ -323,7 +342,8 @@ impl OpenFile {
     }
 }
 
-/// Validates the metadata common to all received file types: extended attributes, mode, mtime and owner.
+/// Validates the metadata common to all received file types: extended attributes, mode, mtime and
+/// owner.
 fn check(entry: &Entry) -> Result<(), TreeApplyError> {
     let mut names = BTreeSet::new();
     if !entry.attributes.iter().all(|attribute| names.insert(&attribute.name)) {

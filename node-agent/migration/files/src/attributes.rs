@@ -11,9 +11,9 @@ use rustix::io::Errno;
 use crate::frame;
 use crate::record::Attribute;
 
-/// Node-local extended attributes, which are meaningless on another node: overlayfs layer bookkeeping
-/// (Documentation/filesystems/overlayfs.rst), security labels from the node's policy, and XFS and btrfs
-/// internals.
+/// Node-local extended attributes, which are meaningless on another node: overlayfs layer
+/// bookkeeping (Documentation/filesystems/overlayfs.rst), security labels from the node's policy,
+/// and XFS and btrfs internals.
 const NODE_LOCAL_XATTRS: [&[u8]; 11] = [
     b"trusted.overlay.nlink",
     b"trusted.overlay.upper",
@@ -31,22 +31,24 @@ const NODE_LOCAL_XATTRS: [&[u8]; 11] = [
 /// Names the file of the image from which a file was copied up, and whose inode number it shows.
 pub(super) const ORIGIN: &[u8] = b"trusted.overlay.origin";
 
-/// The length of an [`ORIGIN`] on ext4 (`struct ovl_fb`): a header, the layer's UUID, an inode number
-/// and a generation.
+/// The length of an [`ORIGIN`] on ext4 (`struct ovl_fb`): a header, the layer's UUID, an inode
+/// number and a generation.
 pub(super) const ORIGIN_BYTES: usize = 29;
 
 /// Where the generation starts. It is random on each node, and ext4 accepts zero for any.
 const ORIGIN_GENERATION_AT: usize = 25;
 
-/// Maximum size of an extended attribute's value, and of a file's list of attribute names (xattr(7)).
+/// Maximum size of an extended attribute's value, and of a file's list of attribute names
+/// (xattr(7)).
 const XATTR_BYTES_MAX: usize = 1 << 16;
 
-/// Maximum total size of a file's extended attributes. They must fit in one file transfer record with the
-/// rest of the file's metadata.
+/// Maximum total size of a file's extended attributes. They must fit in one file transfer record
+/// with the rest of the file's metadata.
 const TOTAL_BYTES_MAX: usize = frame::PAYLOAD_BYTES_MAX / 2;
 
-/// Reads a file's extended attributes, sorted by name, except node-local ones such as SELinux labels. Returns
-/// `None` if they are too large to send; on tmpfs they can reach hundreds of megabytes.
+/// Reads a file's extended attributes, sorted by name, except node-local ones such as SELinux
+/// labels. Returns `None` if they are too large to send; on tmpfs they can reach hundreds of
+/// megabytes.
 pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attribute>>, Errno> {
     let entry = path(directory, name);
     let mut found = Vec::new();
@@ -69,8 +71,8 @@ pub(super) fn read(directory: &OwnedFd, name: &OsStr) -> Result<Option<Vec<Attri
     Ok(Some(found))
 }
 
-/// Replaces a file's extended attributes with `wanted`. Node-local ones, such as SELinux labels, are left
-/// unchanged.
+/// Replaces a file's extended attributes with `wanted`. Node-local ones, such as SELinux labels,
+/// are left unchanged.
 pub(super) fn write(directory: &OwnedFd, name: &OsStr, wanted: &[Attribute]) -> Result<(), Errno> {
     let entry = path(directory, name);
     for name in names(&entry)? {
@@ -99,8 +101,8 @@ fn names(entry: &Path) -> Result<Vec<Vec<u8>>, Errno> {
     Ok(names.map(<[u8]>::to_vec).collect())
 }
 
-/// Builds a `/proc/self/fd` path to the file `name` in `directory`, because the xattr syscalls have no
-/// variants that take a directory descriptor.
+/// Builds a `/proc/self/fd` path to the file `name` in `directory`, because the xattr syscalls have
+/// no variants that take a directory descriptor.
 fn path(directory: &OwnedFd, name: &OsStr) -> PathBuf {
     Path::new("/proc/self/fd").join(directory.as_raw_fd().to_string()).join(name)
 }

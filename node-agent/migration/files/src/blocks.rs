@@ -1,11 +1,11 @@
-//! Per-block checksums of file content, which both the source and the target of a file transfer maintain so
-//! that only changed blocks are sent.
+//! Per-block checksums of file content, which both the source and the target of a file transfer
+//! maintain so that only changed blocks are sent.
 //!
-//! A block's checksum is the sum of the checksums of its *pieces* (its non-hole extents); a block that is
-//! entirely a hole has none. Both the source, which reads pieces, and the target, which receives them, can
-//! therefore compute it, and a hole is distinct from written zeros. Checksums are 64-bit XXH3, so an
-//! accidental collision has a negligible probability of 2^-64.
-//! A crafted one is easy, so the source decides what to send by a second checksum, which is keyed.
+//! A block's checksum is the sum of the checksums of its *pieces* (its non-hole extents); a block
+//! that is entirely a hole has none. Both the source, which reads pieces, and the target, which
+//! receives them, can therefore compute it, and a hole is distinct from written zeros. Checksums
+//! are 64-bit XXH3, so an accidental collision has a negligible probability of 2^-64. A crafted one
+//! is easy, so the source decides what to send by a second checksum, which is keyed.
 
 use std::ops::Range;
 
@@ -14,15 +14,15 @@ use twox_hash::XxHash3_64;
 
 use crate::record::BLOCK_BYTES;
 
-/// Minimum size of a checksummed file block. Small enough that one changed database page causes little extra
-/// traffic.
+/// Minimum size of a checksummed file block. Small enough that one changed database page causes
+/// little extra traffic.
 const BLOCK_BYTES_MIN: u64 = 16 << 10;
 
 /// Approximate number of checksummed blocks per file. Larger files get larger blocks.
 const BLOCKS_PER_FILE: u64 = 16 << 10;
 
-/// The block checksums of one file. Takes 24 bytes of memory per non-hole block, at most 0.2% of the content
-/// size.
+/// The block checksums of one file. Takes 24 bytes of memory per non-hole block, at most 0.2% of
+/// the content size.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct BlockChecksums {
     /// The block size, a power of two that divides [`BLOCK_BYTES`].
@@ -39,18 +39,19 @@ struct BlockChecksum {
 }
 
 impl BlockChecksums {
-    /// Creates an empty set of block checksums, with a block size suited to a file of `size` bytes. The block
-    /// size stays fixed when the file grows.
+    /// Creates an empty set of block checksums, with a block size suited to a file of `size` bytes.
+    /// The block size stays fixed when the file grows.
     pub(super) fn for_file_size(size: u64) -> Self {
-        let bytes = (size / BLOCKS_PER_FILE).clamp(BLOCK_BYTES_MIN, BLOCK_BYTES as u64).next_power_of_two();
+        let bytes =
+            (size / BLOCKS_PER_FILE).clamp(BLOCK_BYTES_MIN, BLOCK_BYTES as u64).next_power_of_two();
         Self { bytes: u32::try_from(bytes).unwrap_or(u32::MAX), sums: Vec::new() }
     }
 
-    /// Creates an empty set of block checksums with the given block size. Returns `None` if the size is
-    /// invalid.
+    /// Creates an empty set of block checksums with the given block size. Returns `None` if the
+    /// size is invalid.
     pub(super) fn with_block_size(bytes: u32) -> Option<Self> {
-        let valid =
-            bytes.is_power_of_two() && (BLOCK_BYTES_MIN..=BLOCK_BYTES as u64).contains(&u64::from(bytes));
+        let valid = bytes.is_power_of_two()
+            && (BLOCK_BYTES_MIN..=BLOCK_BYTES as u64).contains(&u64::from(bytes));
         valid.then(|| Self { bytes, sums: Vec::new() })
     }
 
@@ -73,16 +74,22 @@ impl BlockChecksums {
         self.find(number).is_ok()
     }
 
-    /// Records the pieces that the source has read of a block, by offset. Returns whether the block has changed.
+    /// Records the pieces that the source has read of a block, by offset. Returns whether the block
+    /// has changed.
     pub(super) fn replace(&mut self, number: u64, pieces: &[(u64, &[u8])]) -> bool {
         let key = ChecksumKey::of_this_process();
-        let keyed =
-            pieces.iter().map(|(offset, piece)| key.chain(0, *offset, piece)).reduce(u64::wrapping_add);
+        let keyed = pieces
+            .iter()
+            .map(|(offset, piece)| key.chain(0, *offset, piece))
+            .reduce(u64::wrapping_add);
         if keyed == self.get(number).map(|sum| sum.keyed) {
             return false;
         }
 
-        let shared = pieces.iter().map(|(offset, piece)| checksum(*offset, piece)).fold(0, u64::wrapping_add);
+        let shared = pieces
+            .iter()
+            .map(|(offset, piece)| checksum(*offset, piece))
+            .fold(0, u64::wrapping_add);
         self.set(number, keyed.map(|keyed| BlockChecksum { shared, keyed }));
         true
     }
@@ -106,12 +113,13 @@ impl BlockChecksums {
     /// Adds the checksum of a data extent to the checksum of the file block that contains it.
     pub(super) fn add(&mut self, offset: u64, piece: &[u8]) {
         let number = self.index_of(offset);
-        let shared = self.get(number).unwrap_or_default().shared.wrapping_add(checksum(offset, piece));
+        let shared =
+            self.get(number).unwrap_or_default().shared.wrapping_add(checksum(offset, piece));
         self.set(number, Some(BlockChecksum { shared, keyed: 0 }));
     }
 
-    /// Removes the checksums of the given file blocks. Returns the byte range spanning the blocks that had
-    /// one, if any did.
+    /// Removes the checksums of the given file blocks. Returns the byte range spanning the blocks
+    /// that had one, if any did.
     pub(super) fn clear(&mut self, numbers: Range<u64>) -> Option<Range<u64>> {
         let begin = self.sums.partition_point(|(number, _)| *number < numbers.start);
         let end = self.sums.partition_point(|(number, _)| *number < numbers.end);

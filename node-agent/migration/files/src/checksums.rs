@@ -1,5 +1,5 @@
-//! Checksums a whole directory tree for the migration option `verify: contents`, without relying on file
-//! times or on state kept by the file transfer.
+//! Checksums a whole directory tree for the migration option `verify: contents`, without relying on
+//! file times or on state kept by the file transfer.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -7,16 +7,16 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 
+use dray_process::checksums::Checksums;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, openat, readlinkat, statat};
 
 use crate::attributes::{self, ORIGIN};
 use crate::record::path_of;
 use crate::root::{TreeRoot, joined, names};
 use crate::stamp::size;
-use dray_process::checksums::Checksums;
 
-/// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted, because a
-/// checkpoint may be restored with different UIDs and GIDs.
+/// Computes the checksums of a directory tree that isn't being modified. Ownership is omitted,
+/// because a checkpoint may be restored with different UIDs and GIDs.
 pub(super) fn of_tree(root: &TreeRoot, prefix: &str, with_inodes: bool) -> io::Result<Checksums> {
     let mut sums = Checksums::default();
     let mut pending = vec![Vec::new()];
@@ -27,8 +27,9 @@ pub(super) fn of_tree(root: &TreeRoot, prefix: &str, with_inodes: bool) -> io::R
             let name = OsStr::from_bytes(name.as_bytes());
             let path = joined(&parent, name);
             let label = format!("{prefix}/{}", path.escape_ascii());
-            let kind = add_entry(&directory, name, &label, &mut sums)
-                .map_err(|cause| io::Error::new(cause.kind(), format!("failed to read {label}: {cause}")))?;
+            let kind = add_entry(&directory, name, &label, &mut sums).map_err(|cause| {
+                io::Error::new(cause.kind(), format!("failed to read {label}: {cause}"))
+            })?;
             if with_inodes {
                 sums.add_item(&format!("the identity of {label}"), identity(&directory, name)?)?;
             }
@@ -49,13 +50,22 @@ fn identity(directory: &OwnedFd, name: &OsStr) -> io::Result<String> {
     })
 }
 
-fn add_entry(directory: &OwnedFd, name: &OsStr, label: &str, sums: &mut Checksums) -> io::Result<FileType> {
+fn add_entry(
+    directory: &OwnedFd,
+    name: &OsStr,
+    label: &str,
+    sums: &mut Checksums,
+) -> io::Result<FileType> {
     let stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let kind = FileType::from_raw_mode(stat.st_mode);
     let mode = stat.st_mode;
     if kind == FileType::RegularFile {
         sums.add_item(label, format!("mode {mode:o} and {} bytes", size(&stat)))?;
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
+        let flags = OFlags::RDONLY
+            | OFlags::NOFOLLOW
+            | OFlags::NONBLOCK
+            | OFlags::NOATIME
+            | OFlags::CLOEXEC;
         let file = File::from(openat(directory, name, flags, Mode::empty())?);
         sums.add_file(label, &file, 0..size(&stat), 0)?;
     } else if kind == FileType::Symlink {

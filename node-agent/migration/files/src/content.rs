@@ -1,5 +1,5 @@
-//! Sends the changed parts of a file: reads all of it, and emits the blocks whose checksums differ from those
-//! of the target node's copy.
+//! Sends the changed parts of a file: reads all of it, and emits the blocks whose checksums differ
+//! from those of the target node's copy.
 
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -11,16 +11,16 @@ use crate::blocks::BlockChecksums;
 use crate::frame::FrameError;
 use crate::record::{BLOCK_BYTES, Block, Hole, TreeRecord};
 
-/// Bytes of a file that are read at once. A multiple of every checksum block size, so that no block spans two
-/// reads.
+/// Bytes of a file that are read at once. A multiple of every checksum block size, so that no block
+/// spans two reads.
 const WINDOW_BYTES: u64 = BLOCK_BYTES as u64;
 
 /// Whether all of a file was compared with the target node's copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CompareOutcome {
     Complete,
-    /// The file shrank or the transfer round ran out of time. The target node's copy of the rest of the file
-    /// is unchanged.
+    /// The file shrank or the transfer round ran out of time. The target node's copy of the rest of
+    /// the file is unchanged.
     Partial {
         /// Size of the part of the file that wasn't compared with the target node's copy.
         left_bytes: u64,
@@ -39,7 +39,8 @@ pub(super) enum ContentError {
 /// Callback that sends the file transfer records (data blocks and holes) for one file.
 pub(super) type Emit<'a> = dyn FnMut(&TreeRecord<'_>) -> Result<(), FrameError> + 'a;
 
-/// Compares one file with the block checksums of the target node's copy, to find the blocks to send.
+/// Compares one file with the block checksums of the target node's copy, to find the blocks to
+/// send.
 pub(super) struct FileDiff<'a> {
     pub(super) file: &'a OwnedFd,
     pub(super) size: u64,
@@ -47,8 +48,8 @@ pub(super) struct FileDiff<'a> {
     pub(super) blocks: &'a mut BlockChecksums,
     /// Buffer for the window (fixed-size chunk) of the file that is being compared.
     pub(super) buffer: &'a mut Vec<u8>,
-    /// Called before each chunk of the file is read. Returning false stops the comparison with the target
-    /// node's copy.
+    /// Called before each chunk of the file is read. Returning false stops the comparison with the
+    /// target node's copy.
     pub(super) should_continue: &'a dyn Fn() -> bool,
 }
 
@@ -58,8 +59,8 @@ impl FileDiff<'_> {
         self.blocks.truncate(self.size);
         let outcome = self.compare(emit);
         if matches!(outcome, Ok(CompareOutcome::Partial { .. }) | Err(ContentError::Read(_))) {
-            // After a truncation, the target's last block may no longer match its checksum, so turn it into a
-            // hole.
+            // After a truncation, the target's last block may no longer match its checksum, so turn
+            // it into a hole.
             let last = self.size - self.size % u64::from(self.blocks.block_size());
             self.emit_hole(last..self.size, emit)?;
         }
@@ -97,8 +98,8 @@ impl FileDiff<'_> {
         }
     }
 
-    /// Emits a hole record for the file blocks in `range` that hold data in the target node's copy, and
-    /// removes their checksums.
+    /// Emits a hole record for the file blocks in `range` that hold data in the target node's copy,
+    /// and removes their checksums.
     fn emit_hole(&mut self, range: Range<u64>, emit: &mut Emit<'_>) -> Result<(), FrameError> {
         let length = u64::from(self.blocks.block_size());
         let numbers = range.start.div_ceil(length)..range.end.div_ceil(length);
@@ -107,8 +108,8 @@ impl FileDiff<'_> {
         emit(&TreeRecord::Hole(hole))
     }
 
-    /// Reads the data extents in the file range `window` into the buffer, starting at offset `data`. Returns
-    /// `None` if the file has shrunk.
+    /// Reads the data extents in the file range `window` into the buffer, starting at offset
+    /// `data`. Returns `None` if the file has shrunk.
     fn read(&mut self, window: Range<u64>, data: u64) -> Result<Option<Vec<Range<u64>>>, Errno> {
         let mut pieces = Vec::new();
         let mut begin = data;
@@ -133,19 +134,21 @@ impl FileDiff<'_> {
         Ok(Some(pieces))
     }
 
-    /// Compares the blocks in the file range `window` with the target node's checksums, and sends the changed
-    /// ones.
+    /// Compares the blocks in the file range `window` with the target node's checksums, and sends
+    /// the changed ones.
     fn send_window(
         &mut self,
         window: Range<u64>,
         pieces: &[Range<u64>],
         emit: &mut Emit<'_>,
     ) -> Result<(), FrameError> {
-        let bytes = |piece: &Range<u64>| index(piece.start - window.start)..index(piece.end - window.start);
+        let bytes =
+            |piece: &Range<u64>| index(piece.start - window.start)..index(piece.end - window.start);
         let mut runs = Runs::default();
         for number in self.blocks.index_of(window.start)..=self.blocks.index_of(window.end - 1) {
             let block = clipped(&self.blocks.range(number), &window);
-            let pieces = pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
+            let pieces =
+                pieces.iter().map(|piece| clipped(piece, &block)).filter(|piece| !piece.is_empty());
             let pieces: Vec<_> = pieces.collect();
             let contents: Vec<_> =
                 pieces.iter().map(|piece| (piece.start, &self.buffer[bytes(piece)])).collect();
@@ -155,12 +158,14 @@ impl FileDiff<'_> {
             }
         }
         runs.0.iter().try_for_each(|run| match run {
-            (Run::Data, range) => {
-                emit(&TreeRecord::Block(Block { offset: range.start, data: &self.buffer[bytes(range)] }))
-            }
-            (Run::Hole, range) => {
-                emit(&TreeRecord::Hole(Hole { offset: range.start, length: range.end - range.start }))
-            }
+            (Run::Data, range) => emit(&TreeRecord::Block(Block {
+                offset: range.start,
+                data: &self.buffer[bytes(range)],
+            })),
+            (Run::Hole, range) => emit(&TreeRecord::Hole(Hole {
+                offset: range.start,
+                length: range.end - range.start,
+            })),
         })
     }
 }
@@ -176,8 +181,8 @@ enum Run {
 struct Runs(Vec<(Run, Range<u64>)>);
 
 impl Runs {
-    /// Adds the data extents of a changed file block to the ranges to send. If the target node's copy has
-    /// data in the block (`had`), also adds the holes between them.
+    /// Adds the data extents of a changed file block to the ranges to send. If the target node's
+    /// copy has data in the block (`had`), also adds the holes between them.
     fn block(&mut self, block: &Range<u64>, pieces: &[Range<u64>], had: bool) {
         let mut at = block.start;
         for piece in pieces {
@@ -195,15 +200,18 @@ impl Runs {
     fn add(&mut self, run: Run, range: Range<u64>) {
         match self.0.last_mut() {
             _ if range.is_empty() => {}
-            Some((last, before)) if *last == run && before.end == range.start => before.end = range.end,
+            Some((last, before)) if *last == run && before.end == range.start => {
+                before.end = range.end
+            }
             Some(_) | None => self.0.push((run, range)),
         }
     }
 }
 
-/// Appends a file's data extent, merging it with the previous one if they are adjacent, because the target
-/// node receives and checksums them as one. Extents can be adjacent if the hole between them was filled
-/// concurrently, or was preallocated space that our own read brought into the page cache.
+/// Appends a file's data extent, merging it with the previous one if they are adjacent, because the
+/// target node receives and checksums them as one. Extents can be adjacent if the hole between them
+/// was filled concurrently, or was preallocated space that our own read brought into the page
+/// cache.
 fn add_piece(pieces: &mut Vec<Range<u64>>, piece: Range<u64>) {
     match pieces.last_mut() {
         Some(last) if last.end == piece.start => last.end = piece.end,

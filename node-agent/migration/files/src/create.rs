@@ -5,8 +5,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 
 use rustix::fs::{
-    AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT, Uid, chmodat, chownat, fstat,
-    makedev, mkdirat, mknodat, openat, symlinkat, unlinkat, utimensat,
+    AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT, Uid, chmodat, chownat,
+    fstat, makedev, mkdirat, mknodat, openat, symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 
@@ -15,17 +15,29 @@ use crate::error::{TreeApplyError, failed};
 use crate::record::{Entry, EntryKind};
 
 /// Opens an existing regular file to write changed blocks.
-pub(super) fn reopen(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<OwnedFd, TreeApplyError> {
+pub(super) fn reopen(
+    parent: &OwnedFd,
+    name: &OsStr,
+    entry: &Entry,
+) -> Result<OwnedFd, TreeApplyError> {
     let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let open = || {
         let file = openat(parent, name, flags, Mode::empty())?;
-        if FileType::from_raw_mode(fstat(&file)?.st_mode).is_file() { Ok(file) } else { Err(Errno::INVAL) }
+        if FileType::from_raw_mode(fstat(&file)?.st_mode).is_file() {
+            Ok(file)
+        } else {
+            Err(Errno::INVAL)
+        }
     };
     open().map_err(|cause| failed("open", &entry.path, cause))
 }
 
 /// Creates an empty file or directory, or a symlink, device node, FIFO or socket.
-pub(super) fn create_node(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
+pub(super) fn create_node(
+    parent: &OwnedFd,
+    name: &OsStr,
+    entry: &Entry,
+) -> Result<(), TreeApplyError> {
     let mode = Mode::from_bits_truncate(entry.mode);
     let node = |kind, device| mknodat(parent, name, kind, mode, device);
     let device = makedev(entry.major, entry.minor);
@@ -50,16 +62,20 @@ pub(super) fn remove_node(parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
     }
 }
 
-/// Sets a file's owner, mode and extended attributes. The owner comes first, because `chown` clears setuid
-/// bits and file capabilities.
-pub(super) fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
+/// Sets a file's owner, mode and extended attributes. The owner comes first, because `chown` clears
+/// setuid bits and file capabilities.
+pub(super) fn set_metadata(
+    parent: &OwnedFd,
+    name: &OsStr,
+    entry: &Entry,
+) -> Result<(), TreeApplyError> {
     let uid = Uid::from_raw(entry.uid);
     let gid = Gid::from_raw(entry.gid);
     chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)
         .map_err(|cause| failed("set the owner of", &entry.path, cause))?;
     if entry.kind() != EntryKind::Symlink {
-        // chmod follows symlinks, but we created this entry as a non-symlink and nobody else can access it
-        // yet.
+        // chmod follows symlinks, but we created this entry as a non-symlink and nobody else can
+        // access it yet.
         chmodat(parent, name, Mode::from_bits_truncate(entry.mode), AtFlags::empty())
             .map_err(|cause| failed("set the mode of", &entry.path, cause))?;
     }
@@ -68,8 +84,13 @@ pub(super) fn set_metadata(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Res
 }
 
 /// Sets a file's mtime, leaving its atime unchanged.
-pub(super) fn set_times(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
-    let modified = Timespec { tv_sec: entry.mtime_seconds, tv_nsec: i64::from(entry.mtime_nanoseconds) };
+pub(super) fn set_times(
+    parent: &OwnedFd,
+    name: &OsStr,
+    entry: &Entry,
+) -> Result<(), TreeApplyError> {
+    let modified =
+        Timespec { tv_sec: entry.mtime_seconds, tv_nsec: i64::from(entry.mtime_nanoseconds) };
     let accessed = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
     let times = Timestamps { last_access: accessed, last_modification: modified };
     utimensat(parent, name, &times, AtFlags::SYMLINK_NOFOLLOW)

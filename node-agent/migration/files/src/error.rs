@@ -1,14 +1,16 @@
 //! Errors in sending a directory tree to another node, and in applying it there.
+use std::io;
+use std::path::PathBuf;
+
+use rustix::io::Errno;
+use thiserror::Error;
+
 use crate::frame::FrameError;
 use crate::record::FORMAT;
 use crate::record::path_of;
 use crate::record::{DecodeError, InvalidPath};
 use crate::tree::NAMES_MAX;
 use crate::tree::PATHS_BYTES_MAX;
-use rustix::io::Errno;
-use std::io;
-use std::path::PathBuf;
-use thiserror::Error;
 
 /// An error while sending a directory tree.
 #[derive(Debug, Error)]
@@ -30,7 +32,8 @@ pub enum TreeSendError {
     OtherFileSystem { path: PathBuf },
     #[error("extended attributes of {path} exceed the size limit for a transfer")]
     Attributes { path: PathBuf },
-    /// A file in a tmpfs had no name, or was being renamed, when files with higher numbers were sent.
+    /// A file in a tmpfs had no name, or was being renamed, when files with higher numbers were
+    /// sent.
     #[error("{path} appeared too late to keep its inode number; try again")]
     LateInode { path: PathBuf },
     /// A file changed during a transfer round in which the container was supposed to be frozen.
@@ -50,7 +53,8 @@ pub enum TreeSendError {
     Poisoned,
 }
 
-/// An error while applying a file transfer round. The partly received tree is unusable and should be removed.
+/// An error while applying a file transfer round. The partly received tree is unusable and should
+/// be removed.
 #[derive(Debug, Error)]
 pub enum TreeApplyError {
     /// The file transfer stream failed or is corrupt.
@@ -67,11 +71,15 @@ pub enum TreeApplyError {
     #[error("file transfer out of sequence: received round {found}, expected round {expected}")]
     Round { found: u32, expected: u32 },
     /// The directory tree's digest differs between the source node and the target node.
-    #[error("after a file transfer, the received directory tree differs from the one on the source node")]
+    #[error(
+        "after a file transfer, the received directory tree differs from the one on the source \
+         node"
+    )]
     Diverged,
     #[error(transparent)]
     Path(#[from] InvalidPath),
-    /// A received file has a type, owner or extended attribute that the [`crate::TreePolicy`] forbids.
+    /// A received file has a type, owner or extended attribute that the [`crate::TreePolicy`]
+    /// forbids.
     #[error("rejected transferred file {path:?}: it {reason}")]
     Forbidden { path: PathBuf, reason: String },
     /// The inode number is reserved, taken or beyond the file system's last one.

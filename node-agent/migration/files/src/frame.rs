@@ -1,6 +1,6 @@
-//! Framing of the file transfer stream. A frame is `length: u32, crc32: u32, payload`, little-endian. The
-//! final frame has length 0 and is followed by a SHA-256 digest of the 8-byte headers of all preceding
-//! frames.
+//! Framing of the file transfer stream. A frame is `length: u32, crc32: u32, payload`,
+//! little-endian. The final frame has length 0 and is followed by a SHA-256 digest of the 8-byte
+//! headers of all preceding frames.
 
 use std::io::{self, Read, Write};
 
@@ -9,8 +9,8 @@ use thiserror::Error;
 
 use crate::record::TreeRecord;
 
-/// Maximum payload size of a frame in the file transfer stream. Data blocks are much smaller, but the
-/// metadata of a file with many extended attributes may need this much.
+/// Maximum payload size of a frame in the file transfer stream. Data blocks are much smaller, but
+/// the metadata of a file with many extended attributes may need this much.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 const HEADER_BYTES: usize = 8;
@@ -69,7 +69,8 @@ impl<W: Write> FrameWriter<W> {
         self.write(&head, data)
     }
 
-    /// Ends the file transfer stream with its final frame and digest, and returns the stream's total length.
+    /// Ends the file transfer stream with its final frame and digest, and returns the stream's
+    /// total length.
     pub(super) fn finish(mut self) -> Result<u64, FrameError> {
         self.put(&header(0, 0))?;
         let digest = self.digest.clone().finish();
@@ -98,8 +99,8 @@ impl<R: Read> FrameReader<R> {
         Self { source, digest: Context::new(&SHA256), bytes: 0, payload: Vec::new() }
     }
 
-    /// Returns the next frame's payload, or `None` at the end of the file transfer stream once its digest is
-    /// verified.
+    /// Returns the next frame's payload, or `None` at the end of the file transfer stream once its
+    /// digest is verified.
     pub(super) fn next(&mut self) -> Result<Option<&[u8]>, FrameError> {
         let mut header = [0; HEADER_BYTES];
         self.fill(&mut header)?;

@@ -1,5 +1,5 @@
-//! Tests with malicious file transfer streams. The target must not panic or touch anything outside its
-//! directory.
+//! Tests with malicious file transfer streams. The target must not panic or touch anything outside
+//! its directory.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,14 +9,22 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use tempfile::TempDir;
 
 use crate::frame::FrameWriter;
-use crate::record::{Attribute, Block, End, Entry, EntryKind, FORMAT, Hole, Remove, Start, TreeRecord};
+use crate::record::{
+    Attribute, Block, End, Entry, EntryKind, FORMAT, Hole, Remove, Start, TreeRecord,
+};
 use crate::{TreeApplyError, TreePolicy, TreePurpose, TreeReceiver};
 
 /// The block size of test files.
 const BLOCK: u32 = 16 << 10;
 
 fn entry(kind: EntryKind, path: &str) -> Entry {
-    Entry { path: path.into(), kind: kind as i32, mode: 0o755, block_bytes: BLOCK, ..Entry::default() }
+    Entry {
+        path: path.into(),
+        kind: kind as i32,
+        mode: 0o755,
+        block_bytes: BLOCK,
+        ..Entry::default()
+    }
 }
 
 fn link_to(kind: EntryKind, path: &str, target: &str) -> Entry {
@@ -43,7 +51,8 @@ fn after_root(entries: Vec<Entry>) -> Vec<u8> {
     stream([start(), root].into_iter().chain(entries.into_iter().map(TreeRecord::Entry)).collect())
 }
 
-/// Applies a stream that must fail, asserts that a sibling directory is untouched, and returns the error.
+/// Applies a stream that must fail, asserts that a sibling directory is untouched, and returns the
+/// error.
 fn apply_expecting_error(stream: &[u8]) -> TreeApplyError {
     let home = TempDir::new().unwrap();
     let inside = home.path().join("inside");
@@ -94,10 +103,17 @@ fn never_writes_through_symlinks() {
     check_entries(vec![out(), entry(EntryKind::Directory, "out")], "conflicts with");
     let file = || link_to(EntryKind::Symlink, "file", "../outside/file");
     check_entries(vec![file(), entry(EntryKind::File, "file")], "conflicts with");
-    check_entries(vec![out(), link_to(EntryKind::HardLink, "mine", "out/file")], "target does not exist");
+    check_entries(
+        vec![out(), link_to(EntryKind::HardLink, "mine", "out/file")],
+        "target does not exist",
+    );
     // Symlinks within the tree aren't followed either, because they could be retargeted later.
-    let within = vec![entry(EntryKind::Directory, "dir"), link_to(EntryKind::Symlink, "way", "dir")];
-    check_entries([within, vec![entry(EntryKind::File, "way/file")]].concat(), "open directory way");
+    let within =
+        vec![entry(EntryKind::Directory, "dir"), link_to(EntryKind::Symlink, "way", "dir")];
+    check_entries(
+        [within, vec![entry(EntryKind::File, "way/file")]].concat(),
+        "open directory way",
+    );
 }
 
 #[test]
@@ -133,7 +149,11 @@ fn rejects_entries_a_container_cannot_create() {
             .with_policy(TreePolicy { purpose, owners: vec![0..100, 70_000..70_001] });
         // The stream has no end record, so it always fails.
         let error = target.apply(after_root(vec![entry.clone()]).as_slice()).unwrap_err();
-        assert_eq!(matches!(error, TreeApplyError::Forbidden { .. }), !is_made, "{entry:?}: {error}");
+        assert_eq!(
+            matches!(error, TreeApplyError::Forbidden { .. }),
+            !is_made,
+            "{entry:?}: {error}"
+        );
         assert_eq!(home.path().join("x").symlink_metadata().is_ok(), is_made, "{entry:?}");
     }
 }
@@ -144,15 +164,21 @@ fn hard_links_stay_inside() {
     check_entries(vec![link_to(EntryKind::HardLink, "mine", "nothing")], "target does not exist");
     check_entries(vec![link_to(EntryKind::HardLink, "mine", "")], "path");
     let directory = entry(EntryKind::Directory, "dir");
-    check_entries(vec![directory, link_to(EntryKind::HardLink, "mine", "dir")], "link to a directory");
+    check_entries(
+        vec![directory, link_to(EntryKind::HardLink, "mine", "dir")],
+        "link to a directory",
+    );
 }
 
 #[test]
 fn hard_link_to_symlink_is_not_followed() {
     let home = TempDir::new().unwrap();
-    let entries =
-        vec![link_to(EntryKind::Symlink, "out", "/etc/passwd"), link_to(EntryKind::HardLink, "mine", "out")];
-    let error = TreeReceiver::open(home.path()).unwrap().apply(after_root(entries).as_slice()).unwrap_err();
+    let entries = vec![
+        link_to(EntryKind::Symlink, "out", "/etc/passwd"),
+        link_to(EntryKind::HardLink, "mine", "out"),
+    ];
+    let error =
+        TreeReceiver::open(home.path()).unwrap().apply(after_root(entries).as_slice()).unwrap_err();
     assert!(error.to_string().contains("missing end record"), "{error}");
     assert!(fs::symlink_metadata(home.path().join("mine")).unwrap().is_symlink());
 }
@@ -172,9 +198,15 @@ fn rejects_invalid_entries() {
     check_entries(vec![entry(EntryKind::File, "")], "root is not a directory");
     check_entries(vec![Entry { uid: u32::MAX, ..entry(EntryKind::File, "a") }], "invalid UID");
     check_entries(vec![Entry { mode: 0o100_644, ..entry(EntryKind::File, "a") }], "mode");
-    check_entries(vec![Entry { block_bytes: 4, ..entry(EntryKind::File, "a") }], "invalid block size");
+    check_entries(
+        vec![Entry { block_bytes: 4, ..entry(EntryKind::File, "a") }],
+        "invalid block size",
+    );
     let other_blocks = Entry { block_bytes: 2 * BLOCK, ..entry(EntryKind::File, "a") };
-    check_entries(vec![entry(EntryKind::File, "a"), other_blocks], "block size of an existing file");
+    check_entries(
+        vec![entry(EntryKind::File, "a"), other_blocks],
+        "block size of an existing file",
+    );
     let twice = Attribute { name: b"user.a".to_vec(), value: vec![] };
     check_entries(
         vec![Entry { attributes: vec![twice.clone(), twice], ..entry(EntryKind::File, "a") }],
@@ -207,7 +239,10 @@ fn rejects_invalid_record_sequences() {
     check_records(vec![start(), root(), start()], "duplicate start");
     check_records(vec![start(), root(), block(0, 1)], "without a preceding file");
     check_records(vec![start(), root(), hole(0, 1)], "without a preceding file");
-    check_records(vec![start(), root(), file(), remove("file"), block(0, 1)], "without a preceding file");
+    check_records(
+        vec![start(), root(), file(), remove("file"), block(0, 1)],
+        "without a preceding file",
+    );
     check_records(vec![start(), root(), file(), block(8, 3)], "beyond");
     check_records(vec![start(), root(), file(), block(u64::MAX, 3)], "beyond");
     check_records(vec![start(), root(), file(), hole(8, u64::MAX)], "beyond");
@@ -221,10 +256,14 @@ fn rejects_invalid_record_sequences() {
 
 #[test]
 fn rejects_removal_of_non_empty_directory() {
-    let tree =
-        [entry(EntryKind::Directory, ""), entry(EntryKind::Directory, "a"), entry(EntryKind::File, "a/b")];
+    let tree = [
+        entry(EntryKind::Directory, ""),
+        entry(EntryKind::Directory, "a"),
+        entry(EntryKind::File, "a/b"),
+    ];
     let remove = TreeRecord::Remove(Remove { path: b"a".to_vec() });
-    let records = [start()].into_iter().chain(tree.map(TreeRecord::Entry)).chain([remove]).collect();
+    let records =
+        [start()].into_iter().chain(tree.map(TreeRecord::Entry)).chain([remove]).collect();
     check_records(records, "remove a");
 }
 
@@ -244,7 +283,8 @@ fn rejects_rounds_after_failure() {
 }
 
 fn any_entry() -> impl Strategy<Value = Entry> {
-    let path = prop::sample::select(vec!["a", "b", "a/b", "b/a", "a/b/c", "../outside/file", "/", "a/.."]);
+    let path =
+        prop::sample::select(vec!["a", "b", "a/b", "b/a", "a/b/c", "../outside/file", "/", "a/.."]);
     (path.clone(), path, 0..9_i32, any::<u32>(), any::<u64>(), any::<i64>()).prop_map(
         |(path, target, kind, number, size, time)| Entry {
             path: path.into(),

@@ -1,8 +1,9 @@
 //! Reads change times straight from the inode tables of a mounted ext4, which is far quicker than a
 //! stat(2) for each file (the kernel's Documentation/filesystems/ext4).
 //!
-//! ext4 copies every change of an inode into its block device's page cache before the system call returns,
-//! since no layer is mounted with `lazytime`. Reading the device therefore shows the current values.
+//! ext4 copies every change of an inode into its block device's page cache before the system call
+//! returns, since no layer is mounted with `lazytime`. Reading the device therefore shows the
+//! current values.
 
 use std::fs::File;
 use std::io::{Seek as _, SeekFrom};

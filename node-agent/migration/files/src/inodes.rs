@@ -1,9 +1,9 @@
 //! Gives received files the inode numbers that they have on the source.
 //!
 //! - ext4 lets root choose the next number, and reuses those of deleted files.
-//! - A tmpfs counts upward, and never reuses a number. The receiver skips numbers by creating unnamed
-//!   files. It keeps each inode in a *staging directory* while the file has no path: from its `Reserve`
-//!   record until its entry, and after its removal, which may be half of a rename.
+//! - A tmpfs counts upward, and never reuses a number. The receiver skips numbers by creating
+//!   unnamed files. It keeps each inode in a *staging directory* while the file has no path: from
+//!   its `Reserve` record until its entry, and after its removal, which may be half of a rename.
 //!
 //! Nothing else may create files there meanwhile. Every number is checked.
 
@@ -38,8 +38,8 @@ const TMPFS_INODE_BYTES: u64 = 1 << 10;
 static STAGING_DIR: LazyLock<String> =
     LazyLock::new(|| format!(".dray-{:x}", RandomState::new().hash_one(0)));
 
-/// How often, and at which interval, ext4 is asked for a number. It frees a deleted file's only after
-/// writeback, or a child process between fork and exec, has let go of the file.
+/// How often, and at which interval, ext4 is asked for a number. It frees a deleted file's only
+/// after writeback, or a child process between fork and exec, has let go of the file.
 const GOAL_ATTEMPTS: usize = 100;
 const GOAL_RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -98,7 +98,12 @@ impl Numbering {
     }
 
     /// Creates the empty file, directory or other node that `entry` describes.
-    pub(super) fn create(&self, parent: &OwnedFd, name: &OsStr, entry: &Entry) -> Result<(), TreeApplyError> {
+    pub(super) fn create(
+        &self,
+        parent: &OwnedFd,
+        name: &OsStr,
+        entry: &Entry,
+    ) -> Result<(), TreeApplyError> {
         match self {
             Self::Any => create_node(parent, name, entry),
             Self::Ext4(_) if entry.inode < FIRST_CONTAINER_INODE => Err(unavailable(entry)),
@@ -108,9 +113,18 @@ impl Numbering {
                 create_at_goal(goal, parent, name, &Entry { inode, ..entry.clone() })
             }
             Self::Tmpfs { staging, .. } => {
-                let renamed =
-                    renameat_with(staging, entry.inode.to_string(), parent, name, RenameFlags::NOREPLACE);
-                if renamed.is_ok() && matches(parent, name, entry) { Ok(()) } else { Err(unavailable(entry)) }
+                let renamed = renameat_with(
+                    staging,
+                    entry.inode.to_string(),
+                    parent,
+                    name,
+                    RenameFlags::NOREPLACE,
+                );
+                if renamed.is_ok() && matches(parent, name, entry) {
+                    Ok(())
+                } else {
+                    Err(unavailable(entry))
+                }
             }
         }
     }
@@ -119,7 +133,8 @@ impl Numbering {
     pub(super) fn remove_last(&self, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
         let Self::Tmpfs { staging, .. } = self else { return remove_node(parent, name) };
         let stat = statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        let open = |flags| openat(parent, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
+        let open =
+            |flags| openat(parent, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
 
         let kind = FileType::from_raw_mode(stat.st_mode);
         if kind.is_file() {

@@ -1,14 +1,15 @@
-//! Finds files that are mapped with `MAP_SHARED`, which can change without their timestamps changing.
+//! Finds files that are mapped with `MAP_SHARED`, which can change without their timestamps
+//! changing.
 //!
 //! A write through a shared mapping updates the timestamps only if it faults: the file system's
-//! `page_mkwrite` calls `file_update_time` once per page, and not again until the page is written back, 30
-//! seconds later. On tmpfs not even that happens, because a read already maps the page writable. (Tested on
-//! Linux 6.18: on ext4 and overlayfs only the first write to each page changes the timestamps; on tmpfs none
-//! does.)
+//! `page_mkwrite` calls `file_update_time` once per page, and not again until the page is written
+//! back, 30 seconds later. On tmpfs not even that happens, because a read already maps the page
+//! writable. (Tested on Linux 6.18: on ext4 and overlayfs only the first write to each page changes
+//! the timestamps; on tmpfs none does.)
 //!
-//! A file that is mapped during a round therefore counts as changed in that round and the next. A file that
-//! is mapped later has fresh page tables, so its first write faults and updates the timestamps. Files on
-//! tmpfs always count as changed.
+//! A file that is mapped during a round therefore counts as changed in that round and the next. A
+//! file that is mapped later has fresh page tables, so its first write faults and updates the
+//! timestamps. Files on tmpfs always count as changed.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,19 +19,20 @@ use dray_linux::process::is_gone;
 use dray_process::vmas;
 use rustix::fs::{FsWord, Stat, makedev, stat, statfs};
 
-/// Magic number of the kernel's internal file system for io_setup(2) rings. A mapped ring would otherwise be
-/// mistaken for a deleted file that still has another hard link.
+/// Magic number of the kernel's internal file system for io_setup(2) rings. A mapped ring would
+/// otherwise be mistaken for a deleted file that still has another hard link.
 const AIO_RING_MAGIC: FsWord = 0xa10a_10a1;
 
-/// The files of a directory tree that a set of processes may have memory-mapped with `MAP_SHARED`. May
-/// include false positives.
+/// The files of a directory tree that a set of processes may have memory-mapped with `MAP_SHARED`.
+/// May include false positives.
 #[derive(Debug, Default)]
 pub(super) struct MappedFiles {
     inodes: BTreeSet<u64>,
-    /// Base names of memory-mapped files that appear on another device, such as a container's overlay. Unlike
-    /// a full path, a base name doesn't depend on the mount point.
+    /// Base names of memory-mapped files that appear on another device, such as a container's
+    /// overlay. Unlike a full path, a base name doesn't depend on the mount point.
     names: BTreeSet<Vec<u8>>,
-    /// Whether a memory-mapped file couldn't be identified, so that every file must count as mapped.
+    /// Whether a memory-mapped file couldn't be identified, so that every file must count as
+    /// mapped.
     any: bool,
 }
 
@@ -42,8 +44,8 @@ struct MappedFile {
 }
 
 /// How to identify a memory-mapped file that a process opened through another file system than the
-/// transferred directory's, such as the container's overlay. Device and inode don't suffice: an overlay
-/// reports its own device, and the lower file's inode number for a copied-up file.
+/// transferred directory's, such as the container's overlay. Device and inode don't suffice: an
+/// overlay reports its own device, and the lower file's inode number for a copied-up file.
 #[derive(Debug, PartialEq, Eq)]
 enum MappedIdentity {
     /// The file's base name.
@@ -55,8 +57,8 @@ enum MappedIdentity {
 }
 
 impl MappedFiles {
-    /// Finds the files that the processes `pids` currently map with `MAP_SHARED` from a directory tree on
-    /// `device`. Processes that have exited are ignored.
+    /// Finds the files that the processes `pids` currently map with `MAP_SHARED` from a directory
+    /// tree on `device`. Processes that have exited are ignored.
     pub(super) fn of_processes(pids: &[i32], device: u64) -> io::Result<Self> {
         let mut mapped = Self::default();
         for task in pids {
@@ -106,7 +108,8 @@ impl MappedFiles {
 
     #[inline]
     pub(super) fn has_name(&self, path: &[u8]) -> bool {
-        self.has_names() && self.names.contains(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default())
+        self.has_names()
+            && self.names.contains(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default())
     }
 }
 
@@ -119,14 +122,15 @@ pub fn distinct_mappers(mut pids: Vec<i32>) -> Vec<i32> {
     pids.retain(|&pid| {
         let Ok(mappings) = vmas::list(pid) else { return true };
         let known = paths.len();
-        paths.extend(mappings.iter().filter(|one| one.flags & VM_MAYSHARE != 0).map(|one| one.path));
+        paths
+            .extend(mappings.iter().filter(|one| one.flags & VM_MAYSHARE != 0).map(|one| one.path));
         paths.len() > known
     });
     pids
 }
 
-/// Parses a line of `/proc/PID/maps` (proc_pid_maps(5)) if it is a shared file mapping. Read-only mappings
-/// count too, because they may have been writable a moment ago.
+/// Parses a line of `/proc/PID/maps` (proc_pid_maps(5)) if it is a shared file mapping. Read-only
+/// mappings count too, because they may have been writable a moment ago.
 fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
     let mut fields = line.splitn(6, |byte| *byte == b' ');
     let range = text(fields.next()?)?;
@@ -147,13 +151,15 @@ fn parse_shared_mapping(line: &[u8], pid: i32) -> Option<MappedFile> {
     Some(MappedFile { device, inode: inode.parse().ok()?, identity })
 }
 
-/// Checks whether a deleted mapped file has another link (proc_pid_map_files(5)). Assumes that it does if the
-/// check fails.
+/// Checks whether a deleted mapped file has another link (proc_pid_map_files(5)). Assumes that it
+/// does if the check fails.
 fn identify_deleted(range: &str, pid: i32) -> MappedIdentity {
     let range: Vec<_> = range.split('-').map(|address| address.trim_start_matches('0')).collect();
     let path = format!("/proc/{pid}/map_files/{}", range.join("-"));
     match stat(&path) {
-        Ok(_) if statfs(&path).is_ok_and(|system| system.f_type == AIO_RING_MAGIC) => MappedIdentity::Gone,
+        Ok(_) if statfs(&path).is_ok_and(|system| system.f_type == AIO_RING_MAGIC) => {
+            MappedIdentity::Gone
+        }
         Ok(stat) if stat.st_nlink == 0 => MappedIdentity::Gone,
         Ok(_) | Err(_) => MappedIdentity::Renamed,
     }

@@ -4,11 +4,12 @@
 //! Start, Reserve*, { Remove | Entry, (Block | Hole)* }*, End
 //! ```
 //!
-//! One stream is one round, and describes how to turn the target's tree into the source's. An `Entry` creates
-//! a missing path (regular files start empty) or updates the metadata of an existing one. A directory's entry
-//! precedes those of its children. `Block` and `Hole` records apply to the preceding file entry, in ascending
-//! order; ranges that they don't cover are unchanged.
-//! `Reserve` records create the new inodes of a tmpfs, in ascending order ([`crate::inodes`]).
+//! One stream is one round, and describes how to turn the target's tree into the source's. An
+//! `Entry` creates a missing path (regular files start empty) or updates the metadata of an
+//! existing one. A directory's entry precedes those of its children. `Block` and `Hole` records
+//! apply to the preceding file entry, in ascending order; ranges that they don't cover are
+//! unchanged. `Reserve` records create the new inodes of a tmpfs, in ascending order
+//! ([`crate::inodes`]).
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -27,8 +28,8 @@ pub(super) const BLOCK_BYTES: usize = 256 << 10;
 const PATH_BYTES_MAX: usize = 4095;
 const NAME_BYTES_MAX: usize = 255;
 
-/// One record of the file transfer stream, encoded as a tag byte and a protobuf message. A `Block` instead
-/// has an offset and raw data, so that file content needn't be copied for encoding.
+/// One record of the file transfer stream, encoded as a tag byte and a protobuf message. A `Block`
+/// instead has an offset and raw data, so that file content needn't be copied for encoding.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum TreeRecord<'a> {
     Start(Start),
@@ -56,7 +57,8 @@ const END: u8 = 6;
 const RESERVE: u8 = 7;
 
 impl<'a> TreeRecord<'a> {
-    /// Encodes the file transfer record as a header and a borrowed data slice. Only a `Block` has data.
+    /// Encodes the file transfer record as a header and a borrowed data slice. Only a `Block` has
+    /// data.
     pub(super) fn encode(&self) -> (Vec<u8>, &'a [u8]) {
         match self {
             Self::Start(start) => (tagged(START, start), &[]),
@@ -110,14 +112,14 @@ pub enum DecodeError {
 pub(super) struct Start {
     #[prost(uint32, tag = "1")]
     pub(super) format: u32,
-    /// The number of the file transfer round, starting at 0. The target node rejects repeated or skipped
-    /// rounds.
+    /// The number of the file transfer round, starting at 0. The target node rejects repeated or
+    /// skipped rounds.
     #[prost(uint32, tag = "2")]
     pub(super) round: u32,
 }
 
-/// A file transfer record that removes a path that was deleted or replaced on the source node. A directory
-/// must already be empty.
+/// A file transfer record that removes a path that was deleted or replaced on the source node. A
+/// directory must already be empty.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Remove {
     #[prost(bytes = "vec", tag = "1")]
@@ -133,7 +135,8 @@ pub(super) struct Hole {
     pub(super) length: u64,
 }
 
-/// The last record of a file transfer round, with the expected digest of the resulting directory tree.
+/// The last record of a file transfer round, with the expected digest of the resulting directory
+/// tree.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct End {
     #[prost(bytes = "vec", tag = "1")]
@@ -204,8 +207,8 @@ pub(super) struct Attribute {
     pub(super) value: Vec<u8>,
 }
 
-/// A path that isn't allowed in a file transfer, for example because it could escape the transferred
-/// directory.
+/// A path that isn't allowed in a file transfer, for example because it could escape the
+/// transferred directory.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("path {path:?} {reason}")]
 pub struct InvalidPath {
@@ -213,8 +216,8 @@ pub struct InvalidPath {
     pub reason: &'static str,
 }
 
-/// Validates that a relative path stays inside the transferred directory tree, and splits it into parent
-/// directory and base name.
+/// Validates that a relative path stays inside the transferred directory tree, and splits it into
+/// parent directory and base name.
 pub(super) fn split_checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath> {
     let refuse = |reason| Err(InvalidPath { path: PathBuf::from(OsStr::from_bytes(path)), reason });
     if path.len() > PATH_BYTES_MAX {
@@ -224,7 +227,9 @@ pub(super) fn split_checked(path: &[u8]) -> Result<(&Path, &OsStr), InvalidPath>
         match name {
             b"" => return refuse("is absolute or has an empty component"),
             b"." | b".." => return refuse("has a \".\" or \"..\" component"),
-            name if name.len() > NAME_BYTES_MAX => return refuse("has a component that is too long"),
+            name if name.len() > NAME_BYTES_MAX => {
+                return refuse("has a component that is too long");
+            }
             name if name.contains(&0) => return refuse("contains a NUL byte"),
             _ => {}
         }

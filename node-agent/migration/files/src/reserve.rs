@@ -1,8 +1,9 @@
 //! Finds the inodes of a tmpfs that the target must create before a round can use them.
 //!
-//! The target can only count upward ([`crate::inodes`]), so a round must announce every file up to its
-//! highest number. A scan of a running container misses files that are being created or renamed. So
-//! the first scan sets the round's highest number, and further scans look for the files below it.
+//! The target can only count upward ([`crate::inodes`]), so a round must announce every file up to
+//! its highest number. A scan of a running container misses files that are being created or
+//! renamed. So the first scan sets the round's highest number, and further scans look for the files
+//! below it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::ffi::OsStr;
@@ -34,7 +35,8 @@ impl Reservations {
         self.inodes.contains(&inode)
     }
 
-    /// Returns the new files with numbers up to `highest` in ascending order, and counts them as created.
+    /// Returns the new files with numbers up to `highest` in ascending order, and counts them as
+    /// created.
     pub(super) fn advance(
         &mut self,
         root: &TreeRoot,
@@ -68,8 +70,8 @@ struct Search {
 }
 
 impl Search {
-    /// Scans the tree, and returns when each directory was last changed. Files that vanish or can't be
-    /// read are left to the round, which reports them once the container is frozen.
+    /// Scans the tree, and returns when each directory was last changed. Files that vanish or can't
+    /// be read are left to the round, which reports them once the container is frozen.
     fn scan(&mut self, root: &TreeRoot) -> Result<Vec<(i64, u64)>, TreeSendError> {
         let mut changed = Vec::new();
         let mut usage = PathUsage::default();
@@ -97,7 +99,12 @@ impl Search {
 
     fn visit(&mut self, directory: &OwnedFd, name: &OsStr, path: &[u8]) -> Result<FileType, Errno> {
         // A descriptor keeps a symlink's number and target together.
-        let file = openat(directory, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+        let file = openat(
+            directory,
+            name,
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
         let stat = fstat(&file)?;
 
         if self.after < stat.st_ino && stat.st_ino <= self.up_to {

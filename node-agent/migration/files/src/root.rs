@@ -45,7 +45,8 @@ impl TreeRoot {
     }
 }
 
-/// The most recently opened directory of a tree, which is kept because consecutive entries are usually siblings.
+/// The most recently opened directory of a tree, which is kept because consecutive entries are
+/// usually siblings.
 #[derive(Default)]
 pub(super) struct ParentCache(Option<(Vec<u8>, OwnedFd)>);
 
@@ -69,7 +70,8 @@ fn directory() -> OFlags {
 pub(super) fn names(
     directory: &OwnedFd,
 ) -> Result<impl Iterator<Item = Result<CString, Errno>> + use<>, Errno> {
-    let names = Dir::read_from(directory)?.map(|entry| entry.map(|entry| entry.file_name().to_owned()));
+    let names =
+        Dir::read_from(directory)?.map(|entry| entry.map(|entry| entry.file_name().to_owned()));
     Ok(names.filter(|name| !matches!(name.as_deref().map(CStr::to_bytes), Ok(b"." | b".."))))
 }
 

@@ -1,5 +1,5 @@
-//! Sends one file transfer round (one incremental pass over a directory tree) from the source node, file by
-//! file, as planned by a prior metadata scan.
+//! Sends one file transfer round (one incremental pass over a directory tree) from the source node,
+//! file by file, as planned by a prior metadata scan.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -7,7 +7,9 @@ use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, openat, readlinkat, seek, statat};
+use rustix::fs::{
+    AtFlags, FileType, Mode, OFlags, SeekFrom, Stat, fstat, openat, readlinkat, seek, statat,
+};
 use rustix::io::Errno;
 
 use crate::blocks::BlockChecksums;
@@ -23,24 +25,24 @@ use crate::stamp::{FileStamp, Stamps, ctime_of};
 use crate::tree::{NodeId, TreeModel};
 use crate::{FileReadStats, FileRoundStats, attributes};
 
-/// Sends one file transfer round, and mirrors everything it sends in `tree`, the in-memory model of the
-/// target node's copy.
+/// Sends one file transfer round, and mirrors everything it sends in `tree`, the in-memory model of
+/// the target node's copy.
 pub(super) struct RoundSender<'a, W> {
     pub(super) root: &'a TreeRoot,
     pub(super) tree: &'a mut TreeModel,
     pub(super) stamps: &'a mut Stamps,
     pub(super) number: u32,
-    /// Whether the container may still change the directory tree. If so, unreadable files are deferred to the
-    /// next transfer round.
+    /// Whether the container may still change the directory tree. If so, unreadable files are
+    /// deferred to the next transfer round.
     pub(super) live: bool,
-    /// Files with a ctime at or after this time changed so recently that they may change again without their
-    /// timestamps changing.
+    /// Files with a ctime at or after this time changed so recently that they may change again
+    /// without their timestamps changing.
     pub(super) settled_before: (i64, u64),
     pub(super) mapped: &'a MappedFiles,
     /// `None` if the files needn't keep their inode numbers. Only a tmpfs reserves any.
     pub(super) reservations: Option<&'a Reservations>,
-    /// For each hard-linked inode, a path already sent to the target node, which further hard links can refer
-    /// to.
+    /// For each hard-linked inode, a path already sent to the target node, which further hard links
+    /// can refer to.
     pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
     pub(super) out: FrameWriter<W>,
     pub(super) parent: ParentCache,
@@ -66,14 +68,16 @@ impl<W: Write> RoundSender<'_, W> {
         if let Some((_, Some(gone))) = self.tree.remove(&path) {
             self.stamps.swap_remove(&gone);
         }
-        if let Some(directory) = self.tree.node(parent(&path)).and_then(|(id, _)| self.stamps.get_mut(&id)) {
+        if let Some(directory) =
+            self.tree.node(parent(&path)).and_then(|(id, _)| self.stamps.get_mut(&id))
+        {
             directory.needs_listing = true;
         }
         Ok(self.out.record(&TreeRecord::Remove(Remove { path }))?)
     }
 
-    /// Sends the file or directory at `path`, unless the transfer round has run out of time. The root
-    /// directory is always sent, because everything else depends on it.
+    /// Sends the file or directory at `path`, unless the transfer round has run out of time. The
+    /// root directory is always sent, because everything else depends on it.
     pub(super) fn send(&mut self, path: &[u8]) -> Result<(), TreeSendError> {
         if !(self.should_continue)() && !path.is_empty() {
             self.summary.skipped += 1;
@@ -81,7 +85,9 @@ impl<W: Write> RoundSender<'_, W> {
         }
         match self.try_send(path) {
             Err(
-                TreeSendError::Read { .. } | TreeSendError::Changed { .. } | TreeSendError::LateInode { .. },
+                TreeSendError::Read { .. }
+                | TreeSendError::Changed { .. }
+                | TreeSendError::LateInode { .. },
             ) if self.live => {
                 self.summary.skipped += 1;
                 Ok(())
@@ -133,7 +139,8 @@ impl<W: Write> RoundSender<'_, W> {
             .parent
             .open(self.root, path)
             .map_err(|cause| read_error("open directory", parent(path), cause))?;
-        let mut stat = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
+        let mut stat =
+            statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
         let mut file = None;
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let opened = open_file(directory, name).map_err(failed("open"))?;
@@ -150,10 +157,11 @@ impl<W: Write> RoundSender<'_, W> {
         }
         let attributes =
             attributes::read(directory, name).map_err(failed("read the extended attributes of"))?;
-        entry.attributes = attributes.ok_or_else(|| TreeSendError::Attributes { path: path_of(path) })?;
+        entry.attributes =
+            attributes.ok_or_else(|| TreeSendError::Attributes { path: path_of(path) })?;
         if file.is_none() {
-            // The path may have been replaced since the stat. A symlink must not get the replacement's
-            // attributes.
+            // The path may have been replaced since the stat. A symlink must not get the
+            // replacement's attributes.
             let now = statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(failed("stat"))?;
             if now.st_ino != stat.st_ino {
                 return Err(TreeSendError::Changed { path: path_of(path) });
@@ -208,17 +216,22 @@ impl<W: Write> RoundSender<'_, W> {
     }
 
     /// Sends the changes to a file or directory that already exists on the target node.
-    fn send_changes(&mut self, mut found: SourceEntry<'_>, id: NodeId) -> Result<(), TreeSendError> {
+    fn send_changes(
+        &mut self,
+        mut found: SourceEntry<'_>,
+        id: NodeId,
+    ) -> Result<(), TreeSendError> {
         let blocks = self.tree.blocks(id).cloned().unwrap_or_default();
         found.entry.block_bytes = blocks.block_size();
         // Changing children has updated the directory's mtime on the target, so always resend it.
-        let always = found.entry.kind() == EntryKind::Directory || !self.tree.has_metadata(id, &found.entry);
+        let always =
+            found.entry.kind() == EntryKind::Directory || !self.tree.has_metadata(id, &found.entry);
         self.send_entry(found, blocks, always)?;
         Ok(())
     }
 
-    /// Sends a file's metadata and changed content, and records the new state of the target node's copy.
-    /// Unless `always`, the metadata is sent only if content changed.
+    /// Sends a file's metadata and changed content, and records the new state of the target node's
+    /// copy. Unless `always`, the metadata is sent only if content changed.
     fn send_entry(
         &mut self,
         found: SourceEntry<'_>,
@@ -285,7 +298,8 @@ impl<W: Write> RoundSender<'_, W> {
         let size = found.entry.size;
         let buffer = &mut self.buffer;
         let outcome =
-            FileDiff { file, size, blocks, buffer, should_continue: self.should_continue }.send(&mut emit);
+            FileDiff { file, size, blocks, buffer, should_continue: self.should_continue }
+                .send(&mut emit);
         if matches!(outcome, Ok(CompareOutcome::Complete)) {
             self.reading.bytes = self.reading.bytes.saturating_add(size);
             self.reading.took += started.elapsed().saturating_sub(sending);
@@ -309,11 +323,12 @@ impl<W: Write> RoundSender<'_, W> {
     }
 }
 
-/// Opens a regular file without updating its atime, and waits for any write in progress: that write has
-/// already set the timestamps, so the rest of its data could go unnoticed. The wait works where `lseek` takes
-/// the inode lock (ext4, tmpfs, btrfs).
+/// Opens a regular file without updating its atime, and waits for any write in progress: that write
+/// has already set the timestamps, so the rest of its data could go unnoticed. The wait works where
+/// `lseek` takes the inode lock (ext4, tmpfs, btrfs).
 fn open_file(directory: &OwnedFd, name: &OsStr) -> Result<OwnedFd, Errno> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
+    let flags =
+        OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
     let file = openat(directory, name, flags, Mode::empty())?;
     match seek(&file, SeekFrom::Data(0)) {
         // ENXIO means that the file has no data.

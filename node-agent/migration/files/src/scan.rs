@@ -1,7 +1,6 @@
-//! Scans a directory tree's metadata, without reading file content, to plan what the next file transfer round
-//! must send.
+//! Scans a directory tree's metadata, without reading file content, to plan what the next file
+//! transfer round must send.
 
-use crate::record::{Entry, EntryKind, path_of, split_checked};
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -13,6 +12,7 @@ use rustix::io::Errno;
 
 use crate::error::TreeSendError;
 use crate::mapped::MappedFiles;
+use crate::record::{Entry, EntryKind, path_of, split_checked};
 use crate::root::{TreeRoot, joined, names, parent};
 use crate::stamp::{FileStamp, Stamps, size};
 use crate::suspects::Suspects;
@@ -23,11 +23,11 @@ use crate::tree::{NodeId, PathUsage, TreeModel};
 pub(super) enum Recheck {
     /// Recheck no files: the container has been frozen since the last file transfer round.
     Nothing,
-    /// Recheck files whose timestamps may not show a change: recently changed, mapped with `MAP_SHARED`, or
-    /// only partly sent.
+    /// Recheck files whose timestamps may not show a change: recently changed, mapped with
+    /// `MAP_SHARED`, or only partly sent.
     Unsettled,
-    /// Recheck all regular files. Necessary on tmpfs, where writes through a memory mapping don't update
-    /// timestamps.
+    /// Recheck all regular files. Necessary on tmpfs, where writes through a memory mapping don't
+    /// update timestamps.
     Files,
 }
 
@@ -38,8 +38,8 @@ pub(super) struct RoundPlan {
     pub(super) remove: BTreeSet<Vec<u8>>,
     /// Paths to create or update on the target node. Directories sort before their children.
     pub(super) send: BTreeSet<Vec<u8>>,
-    /// For each hard-linked inode, a path already sent to the target node, which further hard links can refer
-    /// to.
+    /// For each hard-linked inode, a path already sent to the target node, which further hard links
+    /// can refer to.
     pub(super) link_targets: HashMap<u64, (NodeId, Vec<u8>)>,
     /// Bytes of file content that must be read to find the changed blocks.
     pub(super) read_bytes: u64,
@@ -62,15 +62,15 @@ pub(super) struct TreeScan<'a> {
     /// The inodes of new paths that have several links.
     pub(super) new_links: BTreeSet<u64>,
     pub(super) mapped: &'a MappedFiles,
-    /// Whether the container may change the directory tree during the scan. If so, files that vanish are
-    /// skipped.
+    /// Whether the container may change the directory tree during the scan. If so, files that
+    /// vanish are skipped.
     pub(super) live: bool,
-    /// Sequence number of this directory scan. Each path found is marked with it, so that unmarked paths are
-    /// known to be deleted.
+    /// Sequence number of this directory scan. Each path found is marked with it, so that unmarked
+    /// paths are known to be deleted.
     pub(super) generation: u32,
     pub(super) plan: RoundPlan,
-    /// Count and total length of the paths that the scan has found. Limiting them bounds the memory that the
-    /// file transfer uses.
+    /// Count and total length of the paths that the scan has found. Limiting them bounds the memory
+    /// that the file transfer uses.
     pub(super) seen: PathUsage,
 }
 
@@ -91,15 +91,19 @@ impl TreeScan<'_> {
         while let Some(path) = pending.pop() {
             match self.directory(&path, &mut pending) {
                 Ok(()) => {}
-                Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => self.remove_unseen(&path),
+                Err(TreeSendError::Read { .. }) if self.live && !path.is_empty() => {
+                    self.remove_unseen(&path)
+                }
                 Err(error) => return Err(error),
             }
         }
 
         self.touch_directories();
-        let is_lacking =
-            |inode: &u64| self.tree.has_inode(*inode) && !self.plan.link_targets.contains_key(inode);
-        self.plan.lacks_link_target = self.suspects.is_some() && self.new_links.iter().any(is_lacking);
+        let is_lacking = |inode: &u64| {
+            self.tree.has_inode(*inode) && !self.plan.link_targets.contains_key(inode)
+        };
+        self.plan.lacks_link_target =
+            self.suspects.is_some() && self.new_links.iter().any(is_lacking);
         Ok(self.plan)
     }
 
@@ -118,7 +122,9 @@ impl TreeScan<'_> {
         let failed = |cause| read_error("open directory", path, cause);
         let directory = self.root.directory(Path::new(OsStr::from_bytes(path))).map_err(failed)?;
         if let Some(suspects) = suspects {
-            return suspects.into_iter().try_for_each(|child| self.child(&directory, child, pending));
+            return suspects
+                .into_iter()
+                .try_for_each(|child| self.child(&directory, child, pending));
         }
 
         for name in names(&directory).map_err(failed)? {
@@ -218,7 +224,8 @@ impl TreeScan<'_> {
             let leaders = &mut self.plan.link_targets;
             let is_hard_linked = stat.st_nlink > 1;
             if stamp.inode != stat.st_ino
-                || is_hard_linked && leaders.entry(stat.st_ino).or_insert_with(|| (id, path.to_vec())).0 != id
+                || is_hard_linked
+                    && leaders.entry(stat.st_ino).or_insert_with(|| (id, path.to_vec())).0 != id
             {
                 return Finding::Replaced;
             }
@@ -237,19 +244,20 @@ impl TreeScan<'_> {
         Finding::Changed
     }
 
-    /// Adds a file to the estimates of how much the transfer round will read and send. `expected` is the
-    /// number of bytes that may have changed, or `None` for all.
+    /// Adds a file to the estimates of how much the transfer round will read and send. `expected`
+    /// is the number of bytes that may have changed, or `None` for all.
     fn add_estimate(&mut self, stat: &Stat, expected: Option<u64>) {
         if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile {
             let size = size(stat);
             // A sparse file can be huge, so saturate.
             self.plan.read_bytes = self.plan.read_bytes.saturating_add(size);
-            self.plan.send_bytes = self.plan.send_bytes.saturating_add(expected.unwrap_or(size).min(size));
+            self.plan.send_bytes =
+                self.plan.send_bytes.saturating_add(expected.unwrap_or(size).min(size));
         }
     }
 
-    /// Plans to resend the parent directories of added and removed paths, because applying those changes
-    /// overwrites their mtime on the target node.
+    /// Plans to resend the parent directories of added and removed paths, because applying those
+    /// changes overwrites their mtime on the target node.
     fn touch_directories(&mut self) {
         let new = self.plan.send.iter().filter(|path| self.tree.node(path).is_none());
         let named = self.plan.remove.iter().chain(new).filter(|path| !path.is_empty());

@@ -1,23 +1,23 @@
-//! The sending side of a directory tree transfer. The first round sends everything, and later rounds send
-//! only changes.
+//! The sending side of a directory tree transfer. The first round sends everything, and later
+//! rounds send only changes.
 //!
 //! ```text
 //! open -> live round, ... -> (the container is frozen) -> frozen round(s) -> dropped
 //! ```
 //!
-//! While the container runs, the tree changes during a round. That is no error: vanished files are skipped,
-//! shrunken files are sent partially, torn reads are sent as they are, and the next round detects all of
-//! these as changed. This relies on changes updating a file's timestamps. In three cases a file is
-//! *unsettled*, and is reread regardless of its timestamps:
-//! - it changed within [`SETTLE_SECONDS`] before the round started: a clock tick may be 10 ms, and a write
-//!   sets the timestamps before it copies its data;
+//! While the container runs, the tree changes during a round. That is no error: vanished files are
+//! skipped, shrunken files are sent partially, torn reads are sent as they are, and the next round
+//! detects all of these as changed. This relies on changes updating a file's timestamps. In three
+//! cases a file is *unsettled*, and is reread regardless of its timestamps:
+//! - it changed within [`SETTLE_SECONDS`] before the round started: a clock tick may be 10 ms, and
+//!   a write sets the timestamps before it copies its data;
 //! - it is mapped with `MAP_SHARED` (see [`super::mapped`]);
 //! - it was sent only partially.
 //!
-//! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change the tree:
-//! it creates links to deleted files that are still open (`link_remap`), which updates timestamps as usual.
+//! In a frozen round, any concurrent change is an error. Afterwards only CRIU is expected to change
+//! the tree: it creates links to deleted files that are still open (`link_remap`), which updates
+//! timestamps as usual.
 
-use crate::error::TreeSendError;
 use std::collections::BTreeSet;
 use std::io;
 use std::io::Write;
@@ -26,6 +26,7 @@ use std::path::Path;
 use dray_linux::inodes::FIRST_CONTAINER_INODE;
 use nix::time::{ClockId, clock_gettime};
 
+use crate::error::TreeSendError;
 use crate::frame::FrameWriter;
 use crate::inode_table::InodeTable;
 use crate::mapped::MappedFiles;
@@ -47,12 +48,13 @@ const SETTLE_SECONDS: i64 = 1;
 pub enum TreeState {
     /// The container is running and may write to the files being sent.
     Live,
-    /// The container is frozen and must stay so. If it is thawed, a new file transfer must be started.
+    /// The container is frozen and must stay so. If it is thawed, a new file transfer must be
+    /// started.
     Frozen,
 }
 
-/// Sends a directory tree to another node in rounds, each with the changes since the last. Tracking the
-/// target node's copy takes about 300 bytes of memory per file, plus 0.1% of the content size.
+/// Sends a directory tree to another node in rounds, each with the changes since the last. Tracking
+/// the target node's copy takes about 300 bytes of memory per file, plus 0.1% of the content size.
 #[derive(Debug)]
 pub struct TreeSender {
     root: TreeRoot,
@@ -103,12 +105,12 @@ impl TreeSender {
         }
     }
 
-    /// Sends one file transfer round (the changes since the last one) to `out`. `pids` are the host PIDs of
-    /// the processes that may have memory-mapped files of the directory tree.
+    /// Sends one file transfer round (the changes since the last one) to `out`. `pids` are the host
+    /// PIDs of the processes that may have memory-mapped files of the directory tree.
     ///
     /// # Errors
-    /// Fails if the tree can't be read or transferred, if writing to `out` fails, or if the tree changes
-    /// during a frozen round. The sender is unusable afterwards.
+    /// Fails if the tree can't be read or transferred, if writing to `out` fails, or if the tree
+    /// changes during a frozen round. The sender is unusable afterwards.
     pub fn send(
         &mut self,
         out: impl Write,
@@ -118,9 +120,9 @@ impl TreeSender {
         self.round(out, state, pids, &|| true)
     }
 
-    /// Sends one file transfer round of a running container like [`TreeSender::send`], but stops once
-    /// `should_continue` returns false, possibly in the middle of a large file. The remainder is deferred to
-    /// the next round.
+    /// Sends one file transfer round of a running container like [`TreeSender::send`], but stops
+    /// once `should_continue` returns false, possibly in the middle of a large file. The remainder
+    /// is deferred to the next round.
     pub fn send_while(
         &mut self,
         out: impl Write,
@@ -141,8 +143,10 @@ impl TreeSender {
             return Err(TreeSendError::Poisoned);
         }
         let settled_before = (now()? - SETTLE_SECONDS, 0);
-        // List the mappings before any stat, so that writes through later mappings show in the timestamps.
-        let mapped = MappedFiles::of_processes(pids, self.root.device).map_err(TreeSendError::Mapped)?;
+        // List the mappings before any stat, so that writes through later mappings show in the
+        // timestamps.
+        let mapped =
+            MappedFiles::of_processes(pids, self.root.device).map_err(TreeSendError::Mapped)?;
         let plan = self.scan(state, &mapped)?;
         let mut out = FrameWriter::new(out);
         let start = Start { format: FORMAT, round: self.rounds };
@@ -150,7 +154,9 @@ impl TreeSender {
         if self.root.tmpfs
             && let Some(reservations) = &mut self.reservations
         {
-            for entry in reservations.advance(&self.root, plan.highest_inode, state == TreeState::Live)? {
+            for entry in
+                reservations.advance(&self.root, plan.highest_inode, state == TreeState::Live)?
+            {
                 out.record(&TreeRecord::Reserve(entry))?;
             }
         }
@@ -188,13 +194,14 @@ impl TreeSender {
         Ok(FileRoundStats { stream_bytes, ..summary })
     }
 
-    /// Computes content checksums of the whole directory tree, which must not be modified meanwhile. `prefix`
-    /// is prepended to each path.
+    /// Computes content checksums of the whole directory tree, which must not be modified
+    /// meanwhile. `prefix` is prepended to each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<dray_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix, self.reservations.is_some())
     }
 
-    /// Returns the bytes read and time spent to detect file changes, summed over all transfer rounds.
+    /// Returns the bytes read and time spent to detect file changes, summed over all transfer
+    /// rounds.
     #[must_use]
     pub fn read_stats(&self) -> FileReadStats {
         self.reading
@@ -202,8 +209,9 @@ impl TreeSender {
 
     /// Estimates what a file transfer round would send now, from file metadata only.
     pub fn pending(&mut self) -> Result<PendingFileChanges, TreeSendError> {
-        let plan =
-            self.scan(TreeState::Live, &MappedFiles::default()).inspect_err(|_| self.poisoned = true)?;
+        let plan = self
+            .scan(TreeState::Live, &MappedFiles::default())
+            .inspect_err(|_| self.poisoned = true)?;
         let entries = (plan.send.len() + plan.remove.len()) as u64;
         let new_inodes = match &self.reservations {
             Some(reservations) if self.root.tmpfs => {
@@ -220,8 +228,10 @@ impl TreeSender {
     }
 
     fn scan(&mut self, state: TreeState, mapped: &MappedFiles) -> Result<RoundPlan, TreeSendError> {
-        let suspects =
-            self.table.as_ref().and_then(|table| Suspects::find(table, &self.tree, &self.stamps, mapped));
+        let suspects = self
+            .table
+            .as_ref()
+            .and_then(|table| Suspects::find(table, &self.tree, &self.stamps, mapped));
         let plan = self.scan_paths(state, mapped, suspects)?;
         if plan.lacks_link_target { self.scan_paths(state, mapped, None) } else { Ok(plan) }
     }
@@ -235,7 +245,9 @@ impl TreeSender {
         let recheck = match (self.state, state) {
             // The container hasn't run since the last round.
             (TreeState::Frozen, TreeState::Frozen) => Recheck::Nothing,
-            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) if self.root.tmpfs => Recheck::Files,
+            (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) if self.root.tmpfs => {
+                Recheck::Files
+            }
             (TreeState::Live, _) | (TreeState::Frozen, TreeState::Live) => Recheck::Unsettled,
         };
         self.scans += 1;
@@ -257,7 +269,8 @@ impl TreeSender {
     }
 }
 
-/// Returns the current time in seconds, from the coarse clock that the kernel uses for file timestamps.
+/// Returns the current time in seconds, from the coarse clock that the kernel uses for file
+/// timestamps.
 fn now() -> Result<i64, TreeSendError> {
     Ok(clock_gettime(ClockId::CLOCK_REALTIME_COARSE).map_err(TreeSendError::Clock)?.tv_sec())
 }

@@ -23,8 +23,8 @@ pub(super) struct FileStamp {
     pub(super) round: u32,
     /// Bytes sent in the file's last incremental update. `None` if it has only been sent in full.
     pub(super) resent_bytes: Option<u64>,
-    /// Bytes of the file that weren't compared with the target node's copy because the comparison stopped
-    /// early.
+    /// Bytes of the file that weren't compared with the target node's copy because the comparison
+    /// stopped early.
     pub(super) left_bytes: u64,
 }
 
@@ -35,13 +35,25 @@ impl FileStamp {
         let ctime = ctime_of(stat);
         let mtime = (stat.st_mtime, stat.st_mtime_nsec);
         let needs_listing = FileType::from_raw_mode(stat.st_mode).is_dir();
-        Self { inode, ctime, mtime, size, settled, needs_listing, round, resent_bytes: None, left_bytes: 0 }
+        Self {
+            inode,
+            ctime,
+            mtime,
+            size,
+            settled,
+            needs_listing,
+            round,
+            resent_bytes: None,
+            left_bytes: 0,
+        }
     }
 
-    /// Whether `stat` has the same inode, timestamps and size as the file had when it was last sent.
+    /// Whether `stat` has the same inode, timestamps and size as the file had when it was last
+    /// sent.
     pub(super) fn matches(&self, stat: &Stat) -> bool {
         let now = Self::of(stat, true, 0);
-        (self.inode, self.ctime, self.mtime, self.size) == (now.inode, now.ctime, now.mtime, now.size)
+        (self.inode, self.ctime, self.mtime, self.size)
+            == (now.inode, now.ctime, now.mtime, now.size)
     }
 }
 

@@ -50,7 +50,9 @@ impl Suspects {
     }
 
     fn add(&mut self, mut path: &[u8]) {
-        while !path.is_empty() && self.0.entry(parent(path).to_vec()).or_default().insert(path.to_vec()) {
+        while !path.is_empty()
+            && self.0.entry(parent(path).to_vec()).or_default().insert(path.to_vec())
+        {
             path = parent(path);
         }
     }

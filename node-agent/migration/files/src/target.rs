@@ -1,27 +1,27 @@
 //! The receiving side of a directory tree transfer, which applies the source's rounds.
 //!
-//! The stream is untrusted. The receiver writes only beneath its directory, never follows a symlink, and
-//! never replaces an entry implicitly: a path can refer to a different file only after it has been removed.
-//! The receiver tracks what it has created (see [`TreeModel`]) and compares that with the source's digest after
-//! each round.
+//! The stream is untrusted. The receiver writes only beneath its directory, never follows a
+//! symlink, and never replaces an entry implicitly: a path can refer to a different file only after
+//! it has been removed. The receiver tracks what it has created (see [`TreeModel`]) and compares
+//! that with the source's digest after each round.
 
-use crate::error::{TreeApplyError, invalid_stream};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use dray_linux::inodes::InodeGoal;
 use rustix::fs::syncfs;
 
 use crate::FileRoundStats;
 use crate::allowed::TreePolicy;
 use crate::apply::RoundApplier;
+use crate::error::{TreeApplyError, invalid_stream};
 use crate::frame::FrameReader;
 use crate::inodes::Numbering;
 use crate::record::{FORMAT, Start, TreeRecord, path_of};
 use crate::root::{TreeRoot, names};
 use crate::tree::TreeModel;
-use dray_linux::inodes::InodeGoal;
 
 /// Receives a directory tree from another node into a local directory, in incremental rounds.
 #[derive(Debug)]
@@ -37,8 +37,8 @@ pub struct TreeReceiver {
 }
 
 impl TreeReceiver {
-    /// Prepares to receive a directory tree into `path`, which must be an empty directory. It gets the owner,
-    /// mode and extended attributes of the sent tree's root directory.
+    /// Prepares to receive a directory tree into `path`, which must be an empty directory. It gets
+    /// the owner, mode and extended attributes of the sent tree's root directory.
     pub fn open(path: &Path) -> Result<Self, TreeApplyError> {
         let failed = |what| move |cause| TreeApplyError::Io { what, path: path.to_owned(), cause };
         let root = TreeRoot::open(path).map_err(failed("open"))?;
@@ -67,7 +67,10 @@ impl TreeReceiver {
     }
 
     /// Gives the files in an ext4 the numbers that are listed for their paths.
-    pub(super) fn with_inodes(self, inodes: BTreeMap<Vec<u8>, u64>) -> Result<Self, TreeApplyError> {
+    pub(super) fn with_inodes(
+        self,
+        inodes: BTreeMap<Vec<u8>, u64>,
+    ) -> Result<Self, TreeApplyError> {
         let goal = InodeGoal::open(self.root.device).map_err(TreeApplyError::InodeGoal)?;
         Ok(Self { numbering: Numbering::Listed(goal, inodes), ..self })
     }
@@ -89,31 +92,33 @@ impl TreeReceiver {
         Self { max_bytes, ..self }
     }
 
-    /// Rejects received files whose type, owner or extended attributes violate the given policy. Required for
-    /// every directory tree that comes from outside this node.
+    /// Rejects received files whose type, owner or extended attributes violate the given policy.
+    /// Required for every directory tree that comes from outside this node.
     #[must_use]
     pub fn with_policy(self, allowed: TreePolicy) -> Self {
         Self { policy: Some(allowed), ..self }
     }
 
-    /// Computes content checksums of the whole received directory tree. `prefix` is prepended to each path.
+    /// Computes content checksums of the whole received directory tree. `prefix` is prepended to
+    /// each path.
     pub fn checksums(&self, prefix: &str) -> io::Result<dray_process::checksums::Checksums> {
         super::checksums::of_tree(&self.root, prefix, self.keeps_inodes)
     }
 
-    /// Reads one file transfer round (the changes since the last one) from `source` and applies it to the
-    /// directory.
+    /// Reads one file transfer round (the changes since the last one) from `source` and applies it
+    /// to the directory.
     ///
     /// # Errors
-    /// Fails if the stream is corrupt or malicious, if writing fails, or if the resulting tree differs from
-    /// the source's. The receiver is unusable afterwards.
+    /// Fails if the stream is corrupt or malicious, if writing fails, or if the resulting tree
+    /// differs from the source's. The receiver is unusable afterwards.
     pub fn apply(&mut self, source: impl Read) -> Result<FileRoundStats, TreeApplyError> {
         if std::mem::replace(&mut self.poisoned, true) {
             return Err(TreeApplyError::Poisoned);
         }
         let mut frames = FrameReader::new(source);
         self.start(&mut frames)?;
-        let mut applier = RoundApplier::new(&self.root, &mut self.tree, &mut self.numbering, self.max_bytes);
+        let mut applier =
+            RoundApplier::new(&self.root, &mut self.tree, &mut self.numbering, self.max_bytes);
         let mut end = None;
         while let Some(payload) = frames.next()? {
             if end.is_some() {
@@ -153,9 +158,9 @@ impl TreeReceiver {
     }
 }
 
-/// Flushes a received directory tree to disk with `syncfs`, so that it survives a power failure. This writes
-/// out all dirty data of the whole file system, so also call it between transfer rounds to keep the final
-/// call short.
+/// Flushes a received directory tree to disk with `syncfs`, so that it survives a power failure.
+/// This writes out all dirty data of the whole file system, so also call it between transfer rounds
+/// to keep the final call short.
 pub fn sync(tree: &Path) -> io::Result<()> {
     Ok(syncfs(File::open(tree)?)?)
 }

@@ -1,9 +1,9 @@
-//! An in-memory model of a transferred directory tree as it is on the target node: its paths, the inodes
-//! (`Node`s) they refer to, and a digest of both.
+//! An in-memory model of a transferred directory tree as it is on the target node: its paths, the
+//! inodes (`Node`s) they refer to, and a digest of both.
 //!
-//! The source keeps its own copy of the model to know what to send. Both sides update theirs identically,
-//! record by record, and compare digests at the end of each round. The digest is a sum over paths and nodes,
-//! so a round's cost depends on the size of the changes and not of the tree.
+//! The source keeps its own copy of the model to know what to send. Both sides update theirs
+//! identically, record by record, and compare digests at the end of each round. The digest is a sum
+//! over paths and nodes, so a round's cost depends on the size of the changes and not of the tree.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem::take;
@@ -22,8 +22,8 @@ use crate::root::{joined, parent};
 /// Maximum number of paths in a transferred directory tree. Each takes about 300 bytes of memory.
 pub(super) const NAMES_MAX: usize = 8 << 20;
 
-/// Maximum total length of all paths in a transferred directory tree. During a scan, the sender holds several
-/// copies of some paths in memory.
+/// Maximum total length of all paths in a transferred directory tree. During a scan, the sender
+/// holds several copies of some paths in memory.
 pub(super) const PATHS_BYTES_MAX: usize = 256 << 20;
 
 /// The number and total length of a directory tree's paths, for enforcing limits.
@@ -34,8 +34,8 @@ pub(super) struct PathUsage {
 }
 
 impl PathUsage {
-    /// Whether `path` can be added without exceeding the limits on a directory tree's path count and total
-    /// path length.
+    /// Whether `path` can be added without exceeding the limits on a directory tree's path count
+    /// and total path length.
     pub(super) fn has_capacity(self, path: &[u8]) -> bool {
         self.names < NAMES_MAX && self.path_bytes + path.len() <= PATHS_BYTES_MAX
     }
@@ -51,8 +51,8 @@ impl PathUsage {
     }
 }
 
-/// Identifies a transferred file or directory independently of its paths, like an inode number. Assigned
-/// sequentially from 0, so sender and receiver agree.
+/// Identifies a transferred file or directory independently of its paths, like an inode number.
+/// Assigned sequentially from 0, so sender and receiver agree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct NodeId(u64);
 
@@ -62,8 +62,8 @@ pub(super) struct Node {
     pub(super) kind: EntryKind,
     /// See [`Entry::inode`].
     pub(super) inode: u64,
-    /// Digest of the file properties that can't change in place: its inode number, a symlink's target
-    /// and a device number.
+    /// Digest of the file properties that can't change in place: its inode number, a symlink's
+    /// target and a device number.
     immutable_digest: u128,
     link_count: u32,
     /// Digest of the inode's metadata, excluding its paths.
@@ -132,7 +132,8 @@ impl TreeModel {
         self.names.iter().map(|(path, name)| (path.as_slice(), name.node))
     }
 
-    /// Returns the known entries of a directory that the scan with sequence number `generation` didn't see.
+    /// Returns the known entries of a directory that the scan with sequence number `generation`
+    /// didn't see.
     pub(super) fn unseen_children(&self, directory: &[u8], generation: u32) -> Vec<Vec<u8>> {
         let prefix = joined(directory, "".as_ref());
         let mut names = self.names.range::<[u8], _>((Excluded(&*prefix), Unbounded));
@@ -153,8 +154,8 @@ impl TreeModel {
         self.names.range(beneath(directory)).map(|(path, _)| path)
     }
 
-    /// Creates or updates the modeled inode for the file `entry`. `blocks` are the checksums of its resulting
-    /// content.
+    /// Creates or updates the modeled inode for the file `entry`. `blocks` are the checksums of its
+    /// resulting content.
     pub(super) fn put(&mut self, entry: &Entry, blocks: BlockChecksums) -> NodeId {
         let id = match self.names.get(&entry.path) {
             Some(name) => name.node,
@@ -200,8 +201,8 @@ impl TreeModel {
         }
     }
 
-    /// Removes a path from the directory tree model and returns its file type. If that was the last hard
-    /// link, also removes the inode and returns its ID.
+    /// Removes a path from the directory tree model and returns its file type. If that was the last
+    /// hard link, also removes the inode and returns its ID.
     pub(super) fn remove(&mut self, path: &[u8]) -> Option<(EntryKind, Option<NodeId>)> {
         let id = self.names.remove(path)?.node;
         self.load.remove(path);
@@ -229,8 +230,8 @@ impl TreeModel {
         self.nodes.get(&id).is_some_and(|node| node.metadata_digest == entry_metadata_digest(entry))
     }
 
-    /// Takes a file's block checksums out of the directory tree model, to be updated and put back with
-    /// [`TreeModel::put`].
+    /// Takes a file's block checksums out of the directory tree model, to be updated and put back
+    /// with [`TreeModel::put`].
     pub(super) fn take_blocks(&mut self, path: &[u8]) -> Option<BlockChecksums> {
         let id = self.names.get(path)?.node;
         let node = self.nodes.get_mut(&id)?;
@@ -240,7 +241,8 @@ impl TreeModel {
         Some(blocks)
     }
 
-    /// The digest of the whole directory tree, which sender and receiver compare after each transfer round.
+    /// The digest of the whole directory tree, which sender and receiver compare after each
+    /// transfer round.
     pub(super) fn digest(&self) -> Vec<u8> {
         [self.sum.to_le_bytes(), u128::from(self.next_id).to_le_bytes()].concat()
     }
@@ -263,8 +265,8 @@ impl Drop for TreeModel {
 }
 
 impl Node {
-    /// Whether the metadata in `entry` can be applied to this inode in place. Otherwise the file must be
-    /// recreated.
+    /// Whether the metadata in `entry` can be applied to this inode in place. Otherwise the file
+    /// must be recreated.
     pub(super) fn is_compatible(&self, entry: &Entry) -> bool {
         self.kind == entry.kind() && self.immutable_digest == entry_immutable_digest(entry)
     }
@@ -289,7 +291,12 @@ fn entry_immutable_digest(entry: &Entry) -> u128 {
 
 fn node_digest(id: NodeId, node: &Node) -> u128 {
     let kind = i32::from(node.kind).to_le_bytes();
-    digest([&id.0.to_le_bytes(), kind.as_slice(), &node.metadata_digest.to_le_bytes(), &node.blocks.bytes()])
+    digest([
+        &id.0.to_le_bytes(),
+        kind.as_slice(),
+        &node.metadata_digest.to_le_bytes(),
+        &node.blocks.bytes(),
+    ])
 }
 
 fn name_digest(path: &[u8], id: NodeId) -> u128 {

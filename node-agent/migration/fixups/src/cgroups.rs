@@ -5,8 +5,8 @@
 //! restore: create the cgroups ─► CRIU restores all processes in init's ─► move them ─► apply the settings
 //! ```
 //!
-//! The record is untrusted. It can only do what the container could: nothing is written to its own cgroup except
-//! the controllers for its children.
+//! The record is untrusted. It can only do what the container could: nothing is written to its own
+//! cgroup except the controllers for its children.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,16 +14,15 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{XattrFlags, fstatfs, getxattr, listxattr, setxattr};
-use rustix::io::Errno;
-use serde::{Deserialize, Serialize};
-
 use dray_linux::cgroup;
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{descriptors, duplicate_fd, pidfd};
 use dray_memory::dirty::process::container_pid;
 use dray_memory::dirty::processes;
 use dray_process::freezer::Freezer;
+use rustix::fs::{XattrFlags, fstatfs, getxattr, listxattr, setxattr};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
 
 /// The control files that are preserved, each with its default value.
 const SETTINGS: [(&str, &str); 16] = [
@@ -45,16 +44,20 @@ const SETTINGS: [(&str, &str); 16] = [
     ("pids.max", "max"),
 ];
 
-/// Control files that must have these values. A frozen process would never answer CRIU, and devices differ by node.
-const FIXED: [(&str, &str); 3] = [("cgroup.freeze", "0"), ("cgroup.type", "domain"), ("io.max", "")];
+/// Control files that must have these values. A frozen process would never answer CRIU, and devices
+/// differ by node.
+const FIXED: [(&str, &str); 3] =
+    [("cgroup.freeze", "0"), ("cgroup.type", "domain"), ("io.max", "")];
 
 /// systemd's default: 200 ms of stalls within 2 s (the kernel's psi.rst).
 const PRESSURE_TRIGGER: &[u8] = b"some 200000 2000000\0";
 
-/// Maximum size of a cgroup's list of extended attributes, and of each value. systemd's are a few bytes.
+/// Maximum size of a cgroup's list of extended attributes, and of each value. systemd's are a few
+/// bytes.
 const ATTRIBUTE_BYTES_MAX: usize = 256;
 
-/// A container's own cgroup and those below it, parents first. Empty unless the cgroup is delegated to the container.
+/// A container's own cgroup and those below it, parents first. Empty unless the cgroup is delegated
+/// to the container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CgroupTree(Vec<Subgroup>);
 
@@ -66,7 +69,8 @@ struct Subgroup {
     controllers: Vec<String>,
     /// The [`SETTINGS`] that aren't at their defaults.
     settings: BTreeMap<String, String>,
-    /// The user and group of the directory (`.`) and its files, unless both are root, as offsets from root's host ID.
+    /// The user and group of the directory (`.`) and its files, unless both are root, as offsets
+    /// from root's host ID.
     owners: BTreeMap<String, [u32; 2]>,
     attributes: BTreeMap<String, Vec<u8>>,
     /// PIDs in the container's PID namespace.
@@ -82,10 +86,13 @@ pub fn unsupported(freezer: &Freezer) -> io::Result<Option<PathBuf>> {
     let mut files =
         all.iter().skip(1).flat_map(|(dir, _)| FIXED.map(|(name, value)| (dir.join(name), value)));
     let found = files.find(|(file, value)| {
-        fs::read_to_string(file).map_or_else(|cause| !cgroup::is_gone(&cause), |text| text.trim() != *value)
+        fs::read_to_string(file)
+            .map_or_else(|cause| !cgroup::is_gone(&cause), |text| text.trim() != *value)
     });
-    // The kernel reports a cgroup as frozen once its children are, whatever its own processes are doing.
-    let has_both = |pair: &&[(PathBuf, Vec<i32>)]| !pair[0].1.is_empty() && pair[1].0.starts_with(&pair[0].0);
+    // The kernel reports a cgroup as frozen once its children are, whatever its own processes are
+    // doing.
+    let has_both =
+        |pair: &&[(PathBuf, Vec<i32>)]| !pair[0].1.is_empty() && pair[1].0.starts_with(&pair[0].0);
     let inner = || Some(all.windows(2).find(has_both)?[0].0.join("cgroup.procs"));
     let found = found.map(|(file, _)| file).or_else(inner);
     Ok(found.and_then(|file| Some(file.strip_prefix(freezer.dir()).ok()?.to_owned())))
@@ -118,7 +125,11 @@ impl CgroupTree {
                 processes: pids.into_iter().filter_map(|pid| container_pid(pid).ok()?).collect(),
             })
         };
-        cgroup::processes(freezer.dir())?.into_iter().map(record).collect::<io::Result<_>>().map(Self)
+        cgroup::processes(freezer.dir())?
+            .into_iter()
+            .map(record)
+            .collect::<io::Result<_>>()
+            .map(Self)
     }
 
     /// Creates the cgroups below a container's, which has no processes yet.
@@ -126,10 +137,15 @@ impl CgroupTree {
         if self.0.is_empty() {
             return Ok(());
         }
-        let root = owner(freezer).and_then(|root| root.ok_or(io::ErrorKind::PermissionDenied.into()));
+        let root =
+            owner(freezer).and_then(|root| root.ok_or(io::ErrorKind::PermissionDenied.into()));
         let root = root.context("restore cgroups in a container without `systemd: true`")?;
-        if self.0.len() > cgroup::DESCENDANTS_MAX + 1 || self.0.iter().skip(1).any(Subgroup::is_top) {
-            return Err(OsError::new("restore the container's cgroups", io::ErrorKind::InvalidData));
+        if self.0.len() > cgroup::DESCENDANTS_MAX + 1 || self.0.iter().skip(1).any(Subgroup::is_top)
+        {
+            return Err(OsError::new(
+                "restore the container's cgroups",
+                io::ErrorKind::InvalidData,
+            ));
         }
         let create = |one: &Subgroup| {
             one.create(freezer.dir(), root)
@@ -154,7 +170,10 @@ impl CgroupTree {
             fs::write(freezer.dir().join(&one.path).join(name), value)
                 .context(format_args!("restore {name} of the cgroup /{}", one.path.display()))
         };
-        restored.values().try_for_each(|pid| arm_pressure_files(*pid)).context("arm a pressure file")?;
+        restored
+            .values()
+            .try_for_each(|pid| arm_pressure_files(*pid))
+            .context("arm a pressure file")?;
         let init = self.of_init();
         for one in self.0.iter().filter(|one| one.path != init) {
             let pids = one.processes.iter().filter_map(|process| restored.remove(process));
@@ -163,7 +182,8 @@ impl CgroupTree {
             }
         }
         for one in self.0.iter().filter(|one| !one.is_top()) {
-            let settings = SETTINGS.iter().filter_map(|(name, _)| one.settings.get_key_value(*name));
+            let settings =
+                SETTINGS.iter().filter_map(|(name, _)| one.settings.get_key_value(*name));
             for (name, value) in settings {
                 write(one, name, value)?;
             }
@@ -194,19 +214,24 @@ impl Subgroup {
             }
         }
         for controller in &self.controllers {
-            let lacking =
-                |_| io::Error::other(format!("this node's cgroup v2 has no {controller} controller"));
-            fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}")).map_err(lacking)?;
+            let lacking = |_| {
+                io::Error::other(format!("this node's cgroup v2 has no {controller} controller"))
+            };
+            fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"))
+                .map_err(lacking)?;
         }
         let mut attributes = self.attributes.iter();
-        Ok(attributes.try_for_each(|(name, value)| setxattr(&dir, name, value, XattrFlags::empty()))?)
+        Ok(attributes
+            .try_for_each(|(name, value)| setxattr(&dir, name, value, XattrFlags::empty()))?)
     }
 }
 
-/// Gives a restored process's open pressure files a trigger, without which poll(2) reports an error forever and systemd
-/// spins. The kernel doesn't show what the original trigger was.
+/// Gives a restored process's open pressure files a trigger, without which poll(2) reports an error
+/// forever and systemd spins. The kernel doesn't show what the original trigger was.
 fn arm_pressure_files(pid: i32) -> io::Result<()> {
-    for fd in descriptors(pid, |link| link.extension().is_some_and(|extension| extension == "pressure"))? {
+    for fd in
+        descriptors(pid, |link| link.extension().is_some_and(|extension| extension == "pressure"))?
+    {
         let file = duplicate_fd(pidfd(pid)?, fd)?;
         if fstatfs(&file)?.f_type == libc::CGROUP2_SUPER_MAGIC {
             match rustix::io::pwrite(&file, PRESSURE_TRIGGER, 0) {
@@ -243,7 +268,9 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = vec![".".to_owned()];
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
-        names.extend(entry.file_type()?.is_file().then(|| entry.file_name().to_string_lossy().into_owned()));
+        names.extend(
+            entry.file_type()?.is_file().then(|| entry.file_name().to_string_lossy().into_owned()),
+        );
     }
     Ok(names)
 }

@@ -1,7 +1,8 @@
 //! Lets CRIU dump an init process that has called chroot(2).
 //!
-//! CRIU's code in that process looks for the container's procfs at `/proc`, and otherwise tries to mount one, which the
-//! process may not. It needs the real one only for zombies, so it gets a stub, which migrates with the files:
+//! CRIU's code in that process looks for the container's procfs at `/proc`, and otherwise tries to
+//! mount one, which the process may not. It needs the real one only for zombies, so it gets a stub,
+//! which migrates with the files:
 //!
 //! ```text
 //! proc/self -> 1     proc/1/cgroup (empty)     proc/1/task/TID -> ..
@@ -13,25 +14,25 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::{fs, io, thread};
 
+use dray_linux::mount_view::{MountView, is_chrooted};
+use dray_memory::dirty::process::container_pid;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstat, mkdirat, mknodat, open,
-    openat2, readlinkat, statat, statvfs, symlinkat, unlinkat,
+    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, StatVfsMountFlags, fstat, mkdirat, mknodat,
+    open, openat2, readlinkat, statat, statvfs, symlinkat, unlinkat,
 };
 use rustix::io::Errno;
 use rustix::thread::{capabilities, set_capabilities};
 
-use dray_linux::mount_view::{MountView, is_chrooted};
-use dray_memory::dirty::process::container_pid;
-
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC);
 /// Tells the stub's directories from an empty `/proc` of the application.
 const STUB_MARK: Mode = Mode::SVTX;
-/// Maximum number of the links of an earlier dump that are examined. The container can add any number.
+/// Maximum number of the links of an earlier dump that are examined. The container can add any
+/// number.
 const STALE_LINKS_MAX: usize = 4096;
 
-/// Returns the root directory of a chrooted process if it can't take the stub. It must be in the writable layer, which
-/// nobody else changes.
+/// Returns the root directory of a chrooted process if it can't take the stub. It must be in the
+/// writable layer, which nobody else changes.
 pub fn unsupported_root(init: i32) -> io::Result<Option<PathBuf>> {
     if !is_chrooted(init) {
         return Ok(None);
@@ -44,7 +45,8 @@ pub fn unsupported_root(init: i32) -> io::Result<Option<PathBuf>> {
     Ok((!is_usable).then_some(root))
 }
 
-/// Creates or repairs the stub, if the frozen init process needs one. A FIFO in it would block CRIU forever.
+/// Creates or repairs the stub, if the frozen init process needs one. A FIFO in it would block CRIU
+/// forever.
 pub fn ensure_proc_stub(init: i32) -> io::Result<()> {
     if !is_chrooted(init) {
         return Ok(());
@@ -74,9 +76,13 @@ pub fn remove_proc_stub(init: i32) -> io::Result<()> {
     })
 }
 
-fn as_owner_of(root: &OwnedFd, change: impl FnOnce() -> Result<(), Errno> + Send) -> io::Result<()> {
+fn as_owner_of(
+    root: &OwnedFd,
+    change: impl FnOnce() -> Result<(), Errno> + Send,
+) -> io::Result<()> {
     let as_owner = || {
-        // The node's root user has no ID on the container's file systems. These calls affect only this thread.
+        // The node's root user has no ID on the container's file systems. These calls affect only
+        // this thread.
         let owner = fstat(root)?;
         let privileges = capabilities(None)?;
         setfsgid(Gid::from_raw(owner.st_gid));
@@ -112,7 +118,9 @@ fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
     let threads = ensure_directory(&process, "task")?;
     ensure_link(&proc, "self", "1")?;
     let cgroup = statat(&process, "cgroup", AtFlags::SYMLINK_NOFOLLOW);
-    if !cgroup.is_ok_and(|file| FileType::from_raw_mode(file.st_mode).is_file() && file.st_size == 0) {
+    if !cgroup
+        .is_ok_and(|file| FileType::from_raw_mode(file.st_mode).is_file() && file.st_size == 0)
+    {
         let _absent = unlinkat(&process, "cgroup", AtFlags::empty());
         mknodat(&process, "cgroup", FileType::RegularFile, Mode::from_raw_mode(0o444), 0)?;
     }
@@ -122,7 +130,9 @@ fn create_stub(root: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
 
 fn remove_links_except(threads: &OwnedFd, tids: &BTreeSet<String>) -> Result<(), Errno> {
     for link in Dir::read_from(threads)?.flatten().take(STALE_LINKS_MAX) {
-        if link.file_type() == FileType::Symlink && !tids.contains(&*link.file_name().to_string_lossy()) {
+        if link.file_type() == FileType::Symlink
+            && !tids.contains(&*link.file_name().to_string_lossy())
+        {
             unlinkat(threads, link.file_name(), AtFlags::empty())?;
         }
     }
@@ -137,7 +147,13 @@ fn ensure_directory(parent: &OwnedFd, name: &str) -> Result<OwnedFd, Errno> {
 }
 
 fn open_directory(parent: &OwnedFd, name: &str) -> Result<OwnedFd, Errno> {
-    openat2(parent, name, DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV)
+    openat2(
+        parent,
+        name,
+        DIRECTORY,
+        Mode::empty(),
+        ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV,
+    )
 }
 
 fn ensure_link(dir: &OwnedFd, name: &str, target: &str) -> Result<(), Errno> {

@@ -1,5 +1,5 @@
-//! Preserves what CRIU would lose: file locks, terminals, loopback connections, file watches, exit statuses,
-//! and a container's own cgroups.
+//! Preserves what CRIU would lose: file locks, terminals, loopback connections, file watches, exit
+//! statuses, and a container's own cgroups.
 
 pub mod cgroups;
 pub mod chroot;

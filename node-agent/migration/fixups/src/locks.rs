@@ -1,11 +1,11 @@
-//! Records the file locks that a container's processes hold, and reacquires those that CRIU loses in a
-//! restore.
+//! Records the file locks that a container's processes hold, and reacquires those that CRIU loses
+//! in a restore.
 //!
-//! A process loses all its POSIX locks (`F_SETLK`, fcntl(2)) on a file as soon as it closes any descriptor of
-//! that file. CRIU restores a process's locks before its mappings. For each mapped file, it opens another
-//! descriptor, maps the file and closes the descriptor, which drops the locks. SQLite in WAL mode, among
-//! others, locks a file that it has mapped. CRIU's dump also omits a POSIX lock that was taken through an
-//! inherited descriptor.
+//! A process loses all its POSIX locks (`F_SETLK`, fcntl(2)) on a file as soon as it closes any
+//! descriptor of that file. CRIU restores a process's locks before its mappings. For each mapped
+//! file, it opens another descriptor, maps the file and closes the descriptor, which drops the
+//! locks. SQLite in WAL mode, among others, locks a file that it has mapped. CRIU's dump also omits
+//! a POSIX lock that was taken through an inherited descriptor.
 //!
 //! Instead of predicting which locks CRIU loses, this module compares the locks before and after:
 //!
@@ -14,9 +14,9 @@
 //! restore: post-restore, nothing has run ─► each process reacquires its missing locks ─► container runs
 //! ```
 //!
-//! After `post-restore`, CRIU closes only its own files in the container's processes. If a lock cannot be
-//! reacquired, the restore fails: an application that wrongly believes it holds a lock could corrupt its
-//! data.
+//! After `post-restore`, CRIU closes only its own files in the container's processes. If a lock
+//! cannot be reacquired, the restore fails: an application that wrongly believes it holds a lock
+//! could corrupt its data.
 
 mod entry;
 mod take;
@@ -26,18 +26,19 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
-
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{descriptors, is_gone};
 use dray_memory::dirty::processes;
 use dray_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
-use dray_process::inject::{InjectError, InjectionSession, inject_syscalls, with_container_stopped};
+use dray_process::inject::{
+    InjectError, InjectionSession, inject_syscalls, with_container_stopped,
+};
 use dray_process::traced::{TracedError, wait_untraced};
 pub use entry::LockEntry;
 pub use entry::{FileLock, LockAccess, LockKind};
+use serde::{Deserialize, Serialize};
 use take::acquire;
+use thiserror::Error;
 
 /// A file lock that a process holds through one of its descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,15 +52,15 @@ pub struct HeldLock {
     pub needs_birth_time: bool,
 }
 
-/// Whether a locked file is one of Lucene (Elasticsearch, OpenSearch, Solr). Its holder stops writing for
-/// good if the file's birth time changes (`NativeFSLock.ensureValid`).
+/// Whether a locked file is one of Lucene (Elasticsearch, OpenSearch, Solr). Its holder stops
+/// writing for good if the file's birth time changes (`NativeFSLock.ensureValid`).
 #[must_use]
 pub fn is_lucene_lock(path: &Path) -> bool {
     path.ends_with("write.lock") || path.ends_with("node.lock")
 }
 
-/// Maximum number of file locks recorded in a dump. Each duplicate of a descriptor lists all its locks again,
-/// so a container could otherwise inflate the list cheaply.
+/// Maximum number of file locks recorded in a dump. Each duplicate of a descriptor lists all its
+/// locks again, so a container could otherwise inflate the list cheaply.
 const LOCKS_MAX: usize = 1 << 18;
 
 /// An error recording or restoring a container's file locks.
@@ -73,7 +74,9 @@ pub enum LockError {
     Stop(#[from] InjectError),
     #[error(transparent)]
     Traced(#[from] TracedError),
-    #[error("the container exceeds the limit of {LOCKS_MAX} file locks (counted once per descriptor)")]
+    #[error(
+        "the container exceeds the limit of {LOCKS_MAX} file locks (counted once per descriptor)"
+    )]
     TooMany,
     #[error("process {process} held a file lock, but was not restored")]
     Missing {
@@ -92,8 +95,8 @@ pub enum LockError {
     },
 }
 
-/// Lists every lock that a frozen container's processes hold. Takes about 5 microseconds per open file,
-/// whereas reading `/proc/locks` blocks for 10 ms or more.
+/// Lists every lock that a frozen container's processes hold. Takes about 5 microseconds per open
+/// file, whereas reading `/proc/locks` blocks for 10 ms or more.
 pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
     let mut found = Vec::new();
     for (process, pid) in processes(freezer)? {
@@ -102,7 +105,12 @@ pub fn held_locks(freezer: &Freezer) -> Result<Vec<HeldLock>, LockError> {
         {
             let locks = locks(pid, fd)?;
             let needs_birth_time = !locks.is_empty() && needs_birth_time(pid, fd)?;
-            found.extend(locks.into_iter().map(|lock| HeldLock { process, fd, lock, needs_birth_time }));
+            found.extend(locks.into_iter().map(|lock| HeldLock {
+                process,
+                fd,
+                lock,
+                needs_birth_time,
+            }));
             if found.len() > LOCKS_MAX {
                 return Err(LockError::TooMany);
             }
@@ -121,8 +129,8 @@ fn needs_birth_time(pid: i32, fd: i32) -> Result<bool, LockError> {
     Ok(libc::major(fs::metadata(&link).path_context("inspect", &link)?.dev()) == 0)
 }
 
-/// Makes the processes of a restored container, which must not have run yet, reacquire any file locks in
-/// `held` that they lack.
+/// Makes the processes of a restored container, which must not have run yet, reacquire any file
+/// locks in `held` that they lack.
 ///
 /// # Errors
 /// Fails if a lock cannot be reacquired. The container must then not be resumed.
@@ -152,7 +160,10 @@ pub fn reacquire_frozen(held: &[HeldLock], freezer: &Freezer) -> Result<(), Lock
 }
 
 /// Returns the locks in `held` that their processes lack, by host PID.
-fn lost_locks(held: &[HeldLock], freezer: &Freezer) -> Result<BTreeMap<i32, Vec<HeldLock>>, LockError> {
+fn lost_locks(
+    held: &[HeldLock],
+    freezer: &Freezer,
+) -> Result<BTreeMap<i32, Vec<HeldLock>>, LockError> {
     let processes = processes(freezer)?;
     let mut lost: BTreeMap<i32, Vec<HeldLock>> = BTreeMap::new();
     for one in held {
@@ -179,7 +190,8 @@ fn locks(pid: i32, fd: i32) -> Result<Vec<FileLock>, LockError> {
 fn reacquire(session: &mut InjectionSession, locks: &[HeldLock]) -> Result<(), LockError> {
     for &HeldLock { process, fd, lock, .. } in locks {
         if let Err(cause) = acquire(session, fd, lock) {
-            let path = fs::read_link(format!("/proc/{}/fd/{fd}", session.pid())).unwrap_or_default();
+            let path =
+                fs::read_link(format!("/proc/{}/fd/{fd}", session.pid())).unwrap_or_default();
             return Err(LockError::Reacquire { process, fd, path, lock, cause });
         }
     }

@@ -1,9 +1,10 @@
-//! Drops TCP packets on a task's loopback interface while CRIU dumps or restores the task's sockets.
+//! Drops TCP packets on a task's loopback interface while CRIU dumps or restores the task's
+//! sockets.
 //!
-//! TCP keeps running while processes are frozen, and CRIU handles sockets one at a time. During a dump, data
-//! sent from a socket that is not yet dumped to one that already is would be lost. During a restore, the
-//! kernel would send a reset on behalf of a peer that is not yet restored. The node's ingress block does not
-//! see these packets, because they never leave the task.
+//! TCP keeps running while processes are frozen, and CRIU handles sockets one at a time. During a
+//! dump, data sent from a socket that is not yet dumped to one that already is would be lost.
+//! During a restore, the kernel would send a reset on behalf of a peer that is not yet restored.
+//! The node's ingress block does not see these packets, because they never leave the task.
 //!
 //! So this module installs an nftables table with one rule in the task's network namespace:
 //!
@@ -11,20 +12,19 @@
 //! chain input { type filter hook input priority 0; iif lo meta l4proto tcp meta mark != 0xc114 drop }
 //! ```
 //!
-//! It sends the netlink messages directly, because running the `nft` binary would add to the freeze time. TCP
-//! retransmits the dropped packets.
+//! It sends the netlink messages directly, because running the `nft` binary would add to the freeze
+//! time. TCP retransmits the dropped packets.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::OwnedFd;
 
+use dray_criu::HookRefusal;
 use dray_linux::background::drop_in_background;
+use dray_process::netlink::{self, HEADER_BYTES, attribute, message};
 use rustix::io::Errno;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::{RecvFlags, bind, recv};
-
-use dray_criu::HookRefusal;
-use dray_process::netlink::{self, HEADER_BYTES, attribute, message};
 
 /// Name of the nftables table that blocks loopback traffic during a restore.
 const RESTORE_TABLE: &str = "dray-restore";
@@ -33,7 +33,8 @@ const CRIU_MARK: u32 = 0xc114;
 /// Interface index of `lo`, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-// These constants, and the attribute numbers below, come from linux/netfilter/nf_tables.h and nfnetlink.h.
+// These constants, and the attribute numbers below, come from linux/netfilter/nf_tables.h and
+// nfnetlink.h.
 const SUBSYSTEM: u8 = 10;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
@@ -48,8 +49,8 @@ const FAMILY_INET: u8 = 1;
 /// `NFT_TABLE_F_OWNER`: the kernel deletes the table when the socket that created it is closed.
 const TABLE_OWNED: i32 = 2;
 
-/// Blocks loopback TCP traffic in a network namespace whose sockets are about to be restored. The block
-/// outlives the caller, because the restore continues even if the caller dies.
+/// Blocks loopback TCP traffic in a network namespace whose sockets are about to be restored. The
+/// block outlives the caller, because the restore continues even if the caller dies.
 ///
 /// # Errors
 /// Fails if the namespace cannot be entered or the kernel lacks nftables.
@@ -68,8 +69,8 @@ pub fn unblock(namespace: OwnedFd) -> io::Result<()> {
     }
 }
 
-/// RAII guard that blocks loopback TCP traffic during a dump. The block is lifted on drop, or when this
-/// process dies.
+/// RAII guard that blocks loopback TCP traffic during a dump. The block is lifted on drop, or when
+/// this process dies.
 #[derive(Debug)]
 pub struct LoopbackBlock {
     filter: NftSocket,
@@ -90,8 +91,8 @@ impl LoopbackBlock {
         })
     }
 
-    /// Unblocks loopback TCP traffic but keeps the netlink socket open, because closing it would delay other
-    /// nftables updates.
+    /// Unblocks loopback TCP traffic but keeps the netlink socket open, because closing it would
+    /// delay other nftables updates.
     pub fn unblock(&mut self) {
         // If the deletion fails, the kernel removes the table when the socket is closed.
         let _deleted = self.table.take().map(|table| self.filter.apply(&delete(table)));
@@ -112,8 +113,8 @@ impl NftSocket {
     fn of(namespace: OwnedFd) -> io::Result<Self> {
         let socket = netlink::open(namespace, NETFILTER)?;
 
-        // A socket that is being closed frees its port first, and then deletes the tables of that port.
-        // By default, this socket would get the same one.
+        // A socket that is being closed frees its port first, and then deletes the tables of that
+        // port. By default, this socket would get the same one.
         let port = u32::try_from(RandomState::new().hash_one(0) >> 32).unwrap_or(0);
         bind(&socket, &SocketAddrNetlink::new(port, 0))?;
         Ok(Self(Some(socket)))
@@ -122,7 +123,8 @@ impl NftSocket {
     /// Applies a batch of nftables changes atomically.
     fn apply(&self, changes: &[u8]) -> io::Result<()> {
         let socket = self.0.as_ref().ok_or(Errno::BADF)?;
-        let [begin, end] = [BATCH_BEGIN, BATCH_END].map(|kind| message(kind, REQUEST, &[0, 0, 0, SUBSYSTEM]));
+        let [begin, end] =
+            [BATCH_BEGIN, BATCH_END].map(|kind| message(kind, REQUEST, &[0, 0, 0, SUBSYSTEM]));
         rustix::io::write(socket, &[&begin, changes, &end].concat())?;
         // The kernel processes the batch during the write and replies only on error.
         let mut reply = [0; HEADER_BYTES + 4];
@@ -138,8 +140,8 @@ impl NftSocket {
 }
 
 impl Drop for NftSocket {
-    /// Closes the socket on a background thread if possible, because closing blocks until the kernel has
-    /// freed deleted rules.
+    /// Closes the socket on a background thread if possible, because closing blocks until the
+    /// kernel has freed deleted rules.
     fn drop(&mut self) {
         drop_in_background(self.0.take());
     }
@@ -171,12 +173,13 @@ fn change(kind: u8, flags: u16, attributes: &[Vec<u8>]) -> Vec<u8> {
     message(u16::from_be_bytes([SUBSYSTEM, kind]), REQUEST | flags, &body)
 }
 
-/// Builds two nftables expressions: one loads a packet meta key into a register, the other compares it with
-/// `value`.
+/// Builds two nftables expressions: one loads a packet meta key into a register, the other compares
+/// it with `value`.
 fn compare(property: i32, operator: i32, value: &[u8]) -> Vec<u8> {
     let register = || number(1, libc::NFT_REG_1);
     let load = expression("meta", &[register(), number(2, property)]);
-    [load, expression("cmp", &[register(), number(2, operator), nested(3, &[attribute(1, value)])])].concat()
+    [load, expression("cmp", &[register(), number(2, operator), nested(3, &[attribute(1, value)])])]
+        .concat()
 }
 
 fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
@@ -210,7 +213,10 @@ mod tests {
         for address in ["127.0.0.1:0", "[::1]:0"] {
             let listener = TcpListener::bind(address).unwrap();
             let timeout = Duration::from_millis(if passes { 20_000 } else { 50 });
-            assert_eq!(TcpStream::connect_timeout(&listener.local_addr().unwrap(), timeout).is_ok(), passes);
+            assert_eq!(
+                TcpStream::connect_timeout(&listener.local_addr().unwrap(), timeout).is_ok(),
+                passes
+            );
         }
     }
 
@@ -218,7 +224,9 @@ mod tests {
     fn blocks_loopback_until_released() {
         let test = std::thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+            assert!(
+                Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success()
+            );
             let own = nix::unistd::gettid().as_raw();
             let namespace = || netlink::namespace_of(own).unwrap();
             block(namespace()).unwrap();

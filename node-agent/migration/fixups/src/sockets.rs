@@ -1,25 +1,25 @@
 //! TCP socket fix-ups that a migration needs in addition to CRIU.
 //!
-//! **After a restore.** A restored socket sends a window probe and resumes sending when the peer acknowledges
-//! it. Within a task, that probe is dropped (see [`crate::loopback`]), so queued data would wait for TCP's
-//! timers. This module triggers another probe.
+//! **After a restore.** A restored socket sends a window probe and resumes sending when the peer
+//! acknowledges it. Within a task, that probe is dropped (see [`crate::loopback`]), so queued data
+//! would wait for TCP's timers. This module triggers another probe.
 //!
-//! **After CRIU was killed.** While CRIU waits in `post-dump`, the container's TCP sockets are in repair
-//! mode. CRIU turns repair mode off when it aborts. If it is killed instead, the first segment after a thaw
-//! resets the connection. As long as the container is frozen, another process can still turn repair mode off.
+//! **After CRIU was killed.** While CRIU waits in `post-dump`, the container's TCP sockets are in
+//! repair mode. CRIU turns repair mode off when it aborts. If it is killed instead, the first
+//! segment after a thaw resets the connection. As long as the container is frozen, another process
+//! can still turn repair mode off.
 
 use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
-use rustix::net::sockopt::{set_socket_reuseaddr, socket_reuseaddr};
-use thiserror::Error;
-
 use dray_linux::error::{OsContext, OsError};
 use dray_linux::process::{descriptors, duplicate_fd, pidfd};
 use dray_process::freezer::{Freezer, FreezerError};
 use dray_process::sys;
+use rustix::net::sockopt::{set_socket_reuseaddr, socket_reuseaddr};
+use thiserror::Error;
 
 /// An error accessing or recovering a container's sockets.
 #[derive(Debug, Error)]
@@ -30,8 +30,8 @@ pub enum SocketError {
     Os(#[from] OsError),
 }
 
-/// Takes every TCP socket of a **frozen** container out of repair mode and returns how many were in it.
-/// Idempotent.
+/// Takes every TCP socket of a **frozen** container out of repair mode and returns how many were in
+/// it. Idempotent.
 ///
 /// Call this before thawing a container whose dump had an unknown outcome.
 ///
@@ -44,8 +44,9 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
             let (fd, socket) = socket?;
             // Non-TCP sockets return an error, because they do not support the option.
             if sys::is_in_repair(socket.as_fd()).unwrap_or(false) {
-                sys::leave_repair(socket.as_fd())
-                    .context(format_args!("take socket {fd} of process {pid} out of TCP repair mode"))?;
+                sys::leave_repair(socket.as_fd()).context(format_args!(
+                    "take socket {fd} of process {pid} out of TCP repair mode"
+                ))?;
                 recovered += 1;
             }
         }
@@ -53,7 +54,8 @@ pub fn leave_repair(freezer: &Freezer) -> Result<usize, SocketError> {
     Ok(recovered)
 }
 
-/// Makes a restored container's sockets immediately resume sending queued data to peers in the same task.
+/// Makes a restored container's sockets immediately resume sending queued data to peers in the same
+/// task.
 pub fn wake_local_senders(freezer: &Freezer) -> Result<(), SocketError> {
     for pid in freezer.pids().map_err(SocketError::List)? {
         for socket in sockets(pid)? {
@@ -80,15 +82,15 @@ pub fn is_within_task(own: SocketAddr, peer: SocketAddr) -> bool {
 }
 
 fn send_window_probe(socket: &impl AsFd) -> io::Result<()> {
-    // Turning repair mode off sends a window probe, even if the socket was not in repair mode, and the peer
-    // replies with an ACK. It also clears `SO_REUSEADDR`, so restore that afterwards.
+    // Turning repair mode off sends a window probe, even if the socket was not in repair mode, and
+    // the peer replies with an ACK. It also clears `SO_REUSEADDR`, so restore that afterwards.
     let may_reuse = socket_reuseaddr(socket)?;
     sys::leave_repair(socket.as_fd())?;
     Ok(set_socket_reuseaddr(socket, may_reuse)?)
 }
 
-/// Yields a duplicate of each socket of a process with its descriptor number. Duplicates lazily, because the
-/// process may have more sockets than our descriptor limit allows.
+/// Yields a duplicate of each socket of a process with its descriptor number. Duplicates lazily,
+/// because the process may have more sockets than our descriptor limit allows.
 fn sockets(pid: i32) -> Result<impl Iterator<Item = Result<(i32, OwnedFd), OsError>>, OsError> {
     let failed = move |cause| OsError::new(format!("access the sockets of process {pid}"), cause);
     let is_socket = |link: &Path| link.to_string_lossy().starts_with("socket:");
@@ -106,7 +108,8 @@ impl FdOwner {
         unless_gone(pidfd(pid)).map(Self)
     }
 
-    /// Duplicates a descriptor of the process. Returns `None` if the process has closed it or exited.
+    /// Duplicates a descriptor of the process. Returns `None` if the process has closed it or
+    /// exited.
     pub fn duplicate(&self, fd: i32) -> io::Result<Option<OwnedFd>> {
         self.0.as_ref().map_or(Ok(None), |process| unless_gone(duplicate_fd(process, fd)))
     }
@@ -121,13 +124,15 @@ fn unless_gone(opened: io::Result<OwnedFd>) -> io::Result<Option<OwnedFd>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use rustix::net::sockopt::set_tcp_quickack;
     use std::io::Write;
     use std::net::{TcpListener, TcpStream};
 
-    /// Sends data whose ACK the peer delays, and returns whether a window probe makes the peer acknowledge it
-    /// immediately.
+    use rustix::net::sockopt::set_tcp_quickack;
+
+    use super::*;
+
+    /// Sends data whose ACK the peer delays, and returns whether a window probe makes the peer
+    /// acknowledge it immediately.
     fn is_acked_after_probe() -> bool {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -15,6 +15,7 @@ impl SyscallEntry {
     /// Returns the syscall that a stopped process is entering, or `None` at a syscall exit.
     pub(crate) fn entered(pid: i32) -> io::Result<Option<Self>> {
         let registers = ptrace::registers(pid)?;
-        Ok((registers.rax.cast_signed() == -i64::from(libc::ENOSYS)).then_some(Self { pid, registers }))
+        Ok((registers.rax.cast_signed() == -i64::from(libc::ENOSYS))
+            .then_some(Self { pid, registers }))
     }
 }

@@ -1,9 +1,9 @@
 //! Preserves the controlling terminals of a container's processes across dump and restore.
 //!
-//! Only a session leader can acquire a controlling terminal; all other processes inherit theirs at fork
-//! (credentials(7)). But CRIU forks all processes first and creates the terminals afterwards. With CRIU
-//! alone, a shell's children cannot open `/dev/tty` after a restore, and a nested shell has no job control.
-//! So this module creates the terminals earlier:
+//! Only a session leader can acquire a controlling terminal; all other processes inherit theirs at
+//! fork (credentials(7)). But CRIU forks all processes first and creates the terminals afterwards.
+//! With CRIU alone, a shell's children cannot open `/dev/tty` after a restore, and a nested shell
+//! has no job control. So this module creates the terminals earlier:
 //!
 //! ```text
 //! post-dump              record:  which process has which terminal ─► dump manifest
@@ -14,9 +14,9 @@
 //!
 //! A checkpoint without a controlling terminal skips these restore steps.
 //!
-//! The manifest is untrusted. Its numbers only select among the restored processes and the terminals that
-//! init opened with the container's own privileges. A manifest that does not match the images fails the
-//! restore.
+//! The manifest is untrusted. Its numbers only select among the restored processes and the
+//! terminals that init opened with the container's own privileges. A manifest that does not match
+//! the images fails the restore.
 
 mod images;
 mod inspect;
@@ -28,9 +28,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
-
 use dray_linux::error::OsError;
 use dray_linux::process::{descriptors, is_gone};
 use dray_process::freezer::{Freezer, FreezerError};
@@ -40,9 +37,12 @@ pub use images::external;
 pub use inspect::{ProcessTerminals, is_terminal};
 pub use plan::TerminalBlocker;
 pub use plan::blockers;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
 pub(crate) use tracer::TerminalSetup;
 
-/// A pseudoterminal of a container. PIDs and process group IDs are in the container's PID namespace.
+/// A pseudoterminal of a container. PIDs and process group IDs are in the container's PID
+/// namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terminal {
     /// The terminal's index under `/dev/pts`.
@@ -58,10 +58,11 @@ pub struct Terminal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct TerminalSession {
     leader: i32,
-    /// The terminal's foreground process group. `None` if that group has exited and its ID is unknown.
+    /// The terminal's foreground process group. `None` if that group has exited and its ID is
+    /// unknown.
     foreground: Option<i32>,
-    /// The processes that have this controlling terminal. Others in the session have released it or were
-    /// forked before it was acquired.
+    /// The processes that have this controlling terminal. Others in the session have released it or
+    /// were forked before it was acquired.
     members: BTreeSet<i32>,
 }
 
@@ -81,18 +82,21 @@ pub enum TerminalError {
     #[error("failed to set up the terminal of a restored process")]
     Inject(#[from] InjectError),
     #[error(
-        "cannot restore the container's terminals: their records in dray.json do not match the CRIU images"
+        "cannot restore the container's terminals: their records in dray.json do not match the \
+         CRIU images"
     )]
     Mismatch,
 }
 
-/// Returns the terminals of a container that CRIU has just dumped, and adds the terminal information that
-/// CRIU omits to its image files.
+/// Returns the terminals of a container that CRIU has just dumped, and adds the terminal
+/// information that CRIU omits to its image files.
 pub fn record(freezer: &Freezer, images: &Path) -> Result<Vec<Terminal>, TerminalError> {
     if !images::have_terminals(images) {
         return Ok(Vec::new());
     }
-    let read = |pid| ProcessTerminals::read(pid, &descriptors(pid, |to| is_terminal(&to.to_string_lossy()))?);
+    let read = |pid| {
+        ProcessTerminals::read(pid, &descriptors(pid, |to| is_terminal(&to.to_string_lossy()))?)
+    };
     let processes = inspect_processes(freezer.pids()?, read)?;
     if let Some((process, blocker)) = blockers(&processes).into_iter().next() {
         return Err(TerminalError::Blocked(process, blocker));
@@ -115,7 +119,9 @@ pub(crate) fn correct(
 
     let processes = inspect_processes(freezer.pids()?, |pid| ProcessTerminals::read(pid, &[]))?;
     for terminal in terminals {
-        let Some((session, slave)) = terminal.session.as_ref().zip(setup.slaves.get(&terminal.number)) else {
+        let Some((session, slave)) =
+            terminal.session.as_ref().zip(setup.slaves.get(&terminal.number))
+        else {
             continue;
         };
 

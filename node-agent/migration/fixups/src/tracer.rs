@@ -9,14 +9,14 @@ use std::io;
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 
+use dray_memory::dirty::process::container_pid;
+use dray_process::freezer::Freezer;
+use dray_process::sys::ptrace::{self, ResumeMode, StopReason};
 use thiserror::Error;
 
 use crate::syscall_entry::SyscallEntry;
 use crate::terminals::{self, Terminal, TerminalError, TerminalSetup};
 use crate::zombies::PendingExits;
-use dray_memory::dirty::process::container_pid;
-use dray_process::freezer::Freezer;
-use dray_process::sys::ptrace::{self, ResumeMode, StopReason};
 
 /// An error correcting the syscalls of processes that are being restored.
 #[derive(Debug, Error)]
@@ -51,7 +51,8 @@ impl RestoreTracer {
         let (result_sender, result) = mpsc::channel();
         let thread = thread::Builder::new().name("tracer".to_owned()).spawn(move || {
             // If a receiver is gone, the restore has already failed for another reason.
-            let _sent = seized_sender.send(ptrace::seize(init).and_then(|()| ptrace::interrupt(init)));
+            let _sent =
+                seized_sender.send(ptrace::seize(init).and_then(|()| ptrace::interrupt(init)));
             let _sent = result_sender.send(trace(setup, exits));
         })?;
         seized.recv().map_err(io::Error::other)??;
@@ -60,7 +61,11 @@ impl RestoreTracer {
     }
 
     /// Ends the tracing, and completes the terminals. Call this in CRIU's `post-restore` hook.
-    pub fn finish(self, terminals: &[Terminal], freezer: &Freezer) -> Result<(), RestoreTraceError> {
+    pub fn finish(
+        self,
+        terminals: &[Terminal],
+        freezer: &Freezer,
+    ) -> Result<(), RestoreTraceError> {
         // The thread sends its result before detaching from the last process. Without a result, it
         // is waiting for a syscall that will never come, and exits when the processes are killed.
         let result = self.result.try_recv().map_err(|_| TerminalError::Mismatch)?;
@@ -70,7 +75,10 @@ impl RestoreTracer {
     }
 }
 
-fn trace(mut setup: TerminalSetup, mut exits: PendingExits) -> Result<TerminalSetup, RestoreTraceError> {
+fn trace(
+    mut setup: TerminalSetup,
+    mut exits: PendingExits,
+) -> Result<TerminalSetup, RestoreTraceError> {
     let mut container_pids = BTreeMap::new();
     loop {
         let (pid, stop) = ptrace::await_any()?;

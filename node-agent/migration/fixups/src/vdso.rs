@@ -6,9 +6,9 @@
 //! interrupted with ptrace(2) until it stops outside. Single steps would be quicker, but their trap
 //! flag would kill the thread if the tracer died.
 //!
-//! A signal handler that has interrupted the vDSO will return there. The freeze waits for those that
-//! are quick to recognize, and the dump records all that may be running. A target with another vDSO
-//! rejects them, and threads that are still inside.
+//! A signal handler that has interrupted the vDSO will return there. The freeze waits for those
+//! that are quick to recognize, and the dump records all that may be running. A target with another
+//! vDSO rejects them, and threads that are still inside.
 
 mod frames;
 
@@ -51,7 +51,8 @@ pub(crate) struct VdsoThread {
 #[derive(Debug, Clone)]
 pub struct VdsoCode {
     current: Range<u64>,
-    /// The vDSO that the process started with. After a change of kernel, it jumps to the current one.
+    /// The vDSO that the process started with. After a change of kernel, it jumps to the current
+    /// one.
     original: Range<u64>,
 }
 
@@ -59,7 +60,8 @@ impl VdsoCode {
     /// Finds the code of a thread's process, by the thread's host ID.
     pub fn of(tid: i32) -> io::Result<Self> {
         let current = KernelThread::get(tid)?.vdso()?;
-        let auxv = Process::new(tid).and_then(|process| process.auxv()).map_err(io::Error::other)?;
+        let auxv =
+            Process::new(tid).and_then(|process| process.auxv()).map_err(io::Error::other)?;
         let start = auxv.get(&libc::AT_SYSINFO_EHDR).copied().unwrap_or_default();
 
         Ok(Self { original: start..start.saturating_add(current.end - current.start), current })
@@ -125,7 +127,10 @@ fn handler_returns_of(pid: i32, budget_bytes: &mut u64) -> io::Result<BTreeSet<u
 
             let found = frames::search(&memory, stack)?;
             addresses.extend(
-                found.iter().map(|frame| frame.instruction_pointer).filter(|address| vdso.contains(*address)),
+                found
+                    .iter()
+                    .map(|frame| frame.instruction_pointer)
+                    .filter(|address| vdso.contains(*address)),
             );
             let Some(first) = found.iter().rfind(|frame| frame.switches_stack) else { break };
             stack = used_stack(first.stack_pointer, tops, &mappings);
@@ -166,9 +171,13 @@ pub(crate) fn threads_inside(pid: i32) -> io::Result<Vec<VdsoThread>> {
     let is_stopped = KernelThread::get(pid)?.is_stopped()?;
     let vdso = VdsoCode::of(pid)?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
-    let inside = KernelThread::select(pid, |thread| Ok(is_inside(&vdso, thread, &memory)?.then_some(())))?;
+    let inside =
+        KernelThread::select(pid, |thread| Ok(is_inside(&vdso, thread, &memory)?.then_some(())))?;
 
-    Ok(inside.into_iter().map(|(tid, ())| VdsoThread { tid, is_stopped, vdso: vdso.clone() }).collect())
+    Ok(inside
+        .into_iter()
+        .map(|(tid, ())| VdsoThread { tid, is_stopped, vdso: vdso.clone() })
+        .collect())
 }
 
 /// Leaves each thread stopped outside the vDSO. The caller must have seized and interrupted the
@@ -181,7 +190,8 @@ pub(crate) fn stop_outside(mut threads: Vec<VdsoThread>, deadline: Instant) {
 }
 
 fn is_inside(vdso: &VdsoCode, thread: KernelThread, memory: &File) -> io::Result<bool> {
-    Ok(vdso.contains(thread.register("ip")?) || is_surely_in_handler(vdso, thread, memory).unwrap_or(false))
+    Ok(vdso.contains(thread.register("ip")?)
+        || is_surely_in_handler(vdso, thread, memory).unwrap_or(false))
 }
 
 fn is_surely_in_handler(vdso: &VdsoCode, thread: KernelThread, memory: &File) -> io::Result<bool> {
@@ -193,7 +203,9 @@ fn is_surely_in_handler(vdso: &VdsoCode, thread: KernelThread, memory: &File) ->
     let pointer = thread.register("sp")?;
     let frames = frames::search(memory, pointer..pointer.saturating_add(QUICK_SEARCH_BYTES))?;
 
-    Ok(frames.iter().any(|frame| vdso.contains(frame.instruction_pointer) && frame.is_still_masked(blocked)))
+    Ok(frames
+        .iter()
+        .any(|frame| vdso.contains(frame.instruction_pointer) && frame.is_still_masked(blocked)))
 }
 
 impl VdsoThread {
@@ -273,7 +285,8 @@ libc.alarm(120), print(flush=True), ctypes.CFUNCTYPE(None)(address)()";
     }
 
     fn start(script: &str) -> (Child, Process) {
-        let mut child = Command::new("python3").args(["-c", script]).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child =
+            Command::new("python3").args(["-c", script]).stdout(Stdio::piped()).spawn().unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let process = Process::new(child.id().cast_signed()).unwrap();
         (child, process)

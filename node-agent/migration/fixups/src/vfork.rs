@@ -1,36 +1,37 @@
 //! Freezes a container at a moment when none of its threads is in vfork(2) or in the vDSO.
 //!
-//! `posix_spawn`, and so most ways of spawning a process, shares the parent's memory with the child until the
-//! child calls execve(2). The parent blocks until then, and CRIU cannot stop a thread blocked that way. A
-//! container that spawns processes constantly may always have such a thread. So each vfork parent is
-//! interrupted with ptrace(2), which stops it once its wait ends, and the container is thawed briefly. A
-//! stopped parent spawns no more children.
+//! `posix_spawn`, and so most ways of spawning a process, shares the parent's memory with the child
+//! until the child calls execve(2). The parent blocks until then, and CRIU cannot stop a thread
+//! blocked that way. A container that spawns processes constantly may always have such a thread. So
+//! each vfork parent is interrupted with ptrace(2), which stops it once its wait ends, and the
+//! container is thawed briefly. A stopped parent spawns no more children.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use procfs::process::{Process, Task};
-
-use crate::vdso::{self, VdsoThread};
 use dray_criu::{HookRefusal, refusal};
 use dray_memory::dirty::process::sharing_address_space;
 use dray_process::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use dray_process::sys::ptrace::{interrupt, seize};
 use dray_process::traced::wait_untraced;
+use procfs::process::{Process, Task};
 
-/// How long to wait for vfork children to call execve(2) before a dump. After that, the container stays
-/// frozen even with a vfork(2) in progress.
+use crate::vdso::{self, VdsoThread};
+
+/// How long to wait for vfork children to call execve(2) before a dump. After that, the container
+/// stays frozen even with a vfork(2) in progress.
 const EXEC_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long threads get to leave the vDSO. Only those that spin on the clock, on busy CPUs, need
 /// more than milliseconds.
 const VDSO_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the container is thawed at a time, so that pending vfork(2) calls can finish before a dump.
+/// How long the container is thawed at a time, so that pending vfork(2) calls can finish before a
+/// dump.
 const THAW_DURATION: Duration = Duration::from_millis(2);
 
-/// Freezes a container for a dump, waiting for pending vfork(2) calls to finish. An already frozen container
-/// is never thawed.
+/// Freezes a container for a dump, waiting for pending vfork(2) calls to finish. An already frozen
+/// container is never thawed.
 pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     let failed = |error: FreezerError| refusal(&error);
     if freezer.is_frozen().map_err(failed)? {
@@ -38,8 +39,8 @@ pub fn freeze(freezer: &Freezer) -> Result<(), HookRefusal> {
     }
 
     if freeze_and_inspect(freezer).map_err(failed)?.needs_thaw() {
-        // The kernel detaches from the threads when the tracer thread exits, even if this process is
-        // killed.
+        // The kernel detaches from the threads when the tracer thread exits, even if this process
+        // is killed.
         let passed = thread::scope(|scope| scope.spawn(|| settle(freezer)).join());
         passed.unwrap_or_else(|panic| resume_unwind(panic)).map_err(failed)?;
         wait_untraced(freezer, FREEZE_TIMEOUT).map_err(|error| refusal(&error))?;
@@ -77,9 +78,15 @@ fn freeze_and_inspect(freezer: &Freezer) -> Result<UnsettledThreads, FreezerErro
     let pids = freezer.pids()?;
 
     Ok(UnsettledThreads {
-        in_vfork: pending_vforks(&sharing_address_space(&pids)).iter().map(|call| call.thread.tid).collect(),
+        in_vfork: pending_vforks(&sharing_address_space(&pids))
+            .iter()
+            .map(|call| call.thread.tid)
+            .collect(),
         // Inspecting a process fails while it exits.
-        in_vdso: pids.iter().flat_map(|pid| vdso::threads_inside(*pid).unwrap_or_default()).collect(),
+        in_vdso: pids
+            .iter()
+            .flat_map(|pid| vdso::threads_inside(*pid).unwrap_or_default())
+            .collect(),
     })
 }
 
@@ -104,22 +111,30 @@ struct PendingVfork {
 
 /// Returns the vfork(2) calls that may be in progress among processes that share an address space.
 fn pending_vforks(sharing: &BTreeSet<i32>) -> Vec<PendingVfork> {
-    let threads = sharing.iter().filter_map(|pid| Process::new(*pid).ok()?.tasks().ok()).flatten().flatten();
+    let threads =
+        sharing.iter().filter_map(|pid| Process::new(*pid).ok()?.tasks().ok()).flatten().flatten();
     let calls = threads.filter_map(|thread| {
-        let child =
-            thread.children().ok()?.into_iter().map(u32::cast_signed).find(|pid| sharing.contains(pid))?;
+        let child = thread
+            .children()
+            .ok()?
+            .into_iter()
+            .map(u32::cast_signed)
+            .find(|pid| sharing.contains(pid))?;
         Some(PendingVfork { thread, child })
     });
     calls.collect()
 }
 
-/// Returns the running processes that share their address space with another process, other than temporarily
-/// for vfork(2).
+/// Returns the running processes that share their address space with another process, other than
+/// temporarily for vfork(2).
 pub fn sharing_permanently(pids: &[i32]) -> BTreeSet<i32> {
     let all = sharing_address_space(pids);
     let waits = |call: &&PendingVfork| call.thread.stat().is_ok_and(|stat| stat.state == 'D');
-    let passing =
-        pending_vforks(&all).iter().filter(waits).flat_map(|call| [call.thread.pid, call.child]).collect();
+    let passing = pending_vforks(&all)
+        .iter()
+        .filter(waits)
+        .flat_map(|call| [call.thread.pid, call.child])
+        .collect();
     // Check again, because a vfork call may have returned in the meantime.
     sharing_address_space(&all.difference(&passing).copied().collect::<Vec<_>>())
 }
@@ -154,12 +169,16 @@ mod tests {
             let dir = top.join(format!("dray-checkpoint-{}-vfork", std::process::id()));
             fs::create_dir(&dir).unwrap();
             let freezer = Freezer::at(&dir).unwrap();
-            let mut shell =
-                Command::new("dash").args(["-c", SPAWN_LOOP_SCRIPT]).current_dir(&dir).spawn().unwrap();
+            let mut shell = Command::new("dash")
+                .args(["-c", SPAWN_LOOP_SCRIPT])
+                .current_dir(&dir)
+                .spawn()
+                .unwrap();
             let ours = count_freezes_in_vfork(&freezer, || freeze(&freezer).unwrap());
-            // Also checks that the parents were resumed: if they were still stopped, this count would be
-            // zero.
-            let plain = count_freezes_in_vfork(&freezer, || freezer.freeze(FREEZE_TIMEOUT).unwrap());
+            // Also checks that the parents were resumed: if they were still stopped, this count
+            // would be zero.
+            let plain =
+                count_freezes_in_vfork(&freezer, || freezer.freeze(FREEZE_TIMEOUT).unwrap());
             freezer.kill_all().unwrap();
             shell.wait().unwrap();
             while fs::remove_dir(&dir).is_err() {

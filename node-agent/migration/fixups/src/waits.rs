@@ -1,23 +1,22 @@
-//! Keeps a dump from ending poll(2), epoll_wait(2), nanosleep(2) and futex(2) with `EINTR`. That makes GNU
-//! `tail -f` exit, sleep(3) return early, and Firebird loop forever on the stale `errno`.
+//! Keeps a dump from ending poll(2), epoll_wait(2), nanosleep(2) and futex(2) with `EINTR`. That
+//! makes GNU `tail -f` exit, sleep(3) return early, and Firebird loop forever on the stale `errno`.
 //!
-//! The kernel continues most of them from state of its own (restart_syscall(2)), so CRIU fails them,
-//! in its images and in the dumped process. It repeats other calls. This module marks a call as one
-//! of those if repeating it makes no difference. A futex wait ends with a spurious wake-up, which
-//! every caller must expect. CRIU is the threads' tracer, so it has to write their registers.
+//! The kernel continues most of them from state of its own (restart_syscall(2)), so CRIU fails
+//! them, in its images and in the dumped process. It repeats other calls. This module marks a call
+//! as one of those if repeating it makes no difference. A futex wait ends with a spurious wake-up,
+//! which every caller must expect. CRIU is the threads' tracer, so it has to write their registers.
 
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
-
 use dray_process::freezer::Freezer;
 use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 use dray_process::interrupted::{REPEAT, REPEATED_TIMEOUT_MS_MAX, is_repeatable_epoll};
 use dray_process::kernel::KernelThread;
 use dray_process::ranges::PAGE_BYTES;
+use rustix::time::{ClockId, clock_gettime};
 
 /// The result of an interrupted call that is continued (`linux/errno.h`).
 pub const CONTINUE: i64 = -516;
@@ -52,11 +51,16 @@ pub fn repeat_interrupted(criu: i32, freezer: &Freezer) -> io::Result<()> {
 }
 
 /// Returns how a stopped thread can repeat its call on another node. `now` is `CLOCK_MONOTONIC`.
-pub fn plan_writes(pid: i32, thread: KernelThread, now: Duration) -> io::Result<Option<RegisterWrites>> {
+pub fn plan_writes(
+    pid: i32,
+    thread: KernelThread,
+    now: Duration,
+) -> io::Result<Option<RegisterWrites>> {
     let writes = match InterruptedCall::of(thread)? {
         Some(call) => call.repetition(now).or_else(|| call.repeated_short_sleep(pid)),
         None => {
-            let [number, result, timeout] = ["orig_ax", "ax", "r10"].map(|name| thread.register(name));
+            let [number, result, timeout] =
+                ["orig_ax", "ax", "r10"].map(|name| thread.register(name));
             is_repeatable_epoll(number?, result?, timeout?).then(|| vec![(libc::RAX, REPEAT)])
         }
     };
@@ -72,7 +76,8 @@ pub fn plan_writes(pid: i32, thread: KernelThread, now: Duration) -> io::Result<
 fn mark(criu: &mut InjectionSession, calls: &[(i32, RegisterWrites)]) -> Result<(), InjectError> {
     for &(tid, ref writes) in calls {
         for &(register, value) in writes {
-            let arguments = [libc::PTRACE_POKEUSER.into(), tid.into(), i64::from(register) * 8, value, 0, 0];
+            let arguments =
+                [libc::PTRACE_POKEUSER.into(), tid.into(), i64::from(register) * 8, value, 0, 0];
             criu.syscall(libc::SYS_ptrace, arguments.map(i64::cast_unsigned))?;
         }
     }
@@ -85,7 +90,8 @@ impl InterruptedCall {
             return Ok(None);
         }
 
-        let [first, second, third, fourth] = ["di", "si", "dx", "r10"].map(|name| thread.register(name));
+        let [first, second, third, fourth] =
+            ["di", "si", "dx", "r10"].map(|name| thread.register(name));
         Ok(Some(Self {
             number: thread.register("orig_ax")?.cast_signed(),
             arguments: [first?, second?, third?, fourth?],
@@ -102,8 +108,8 @@ impl InterruptedCall {
 
         let mut writes = Vec::new();
         if number == libc::SYS_poll && self.saved[1] & HAS_TIMEOUT != 0 {
-            let deadline =
-                Duration::from_secs(self.saved[2]).saturating_add(Duration::from_nanos(self.saved[3]));
+            let deadline = Duration::from_secs(self.saved[2])
+                .saturating_add(Duration::from_nanos(self.saved[3]));
             let left_ms = deadline.saturating_sub(now).as_millis() + 1;
             writes.push((libc::RDX, i32::try_from(left_ms).unwrap_or(i32::MAX).into()));
         }
@@ -140,16 +146,17 @@ impl InterruptedCall {
     /// remaining time over the requested one, as sleep(3) has it do.
     ///
     /// A call that has been continued before has lost its number, but its arguments match the saved
-    /// ones: a poll's descriptors and their count, a futex and its value, or a sleep's place for the
-    /// remainder.
+    /// ones: a poll's descriptors and their count, a futex and its value, or a sleep's place for
+    /// the remainder.
     fn repeatable(self) -> Option<i64> {
         const HAS_REMAINDER: u64 = 1;
 
         let [first, second, third, fourth] = self.arguments;
         // Without descriptors or a timeout, a continued poll looks like a sleep.
-        let is_distinct = second > 0 || self.saved[1] == HAS_TIMEOUT || self.number == libc::SYS_poll;
-        let is_poll =
-            is_distinct && [self.saved[0], self.saved[1] & !HAS_TIMEOUT] == [first, second & 0xffff_ffff];
+        let is_distinct =
+            second > 0 || self.saved[1] == HAS_TIMEOUT || self.number == libc::SYS_poll;
+        let is_poll = is_distinct
+            && [self.saved[0], self.saved[1] & !HAS_TIMEOUT] == [first, second & 0xffff_ffff];
         let is_futex = self.saved[0] == first
             && self.saved[1] << 32 == third << 32
             && self.saved[1] >> 32 > 1
@@ -176,7 +183,8 @@ mod tests {
     #[test]
     fn repeated_poll_keeps_its_deadline() {
         let saved = [4096, HAS_TIMEOUT | 1, 70, 500_000_000];
-        let call = InterruptedCall { number: libc::SYS_poll, arguments: [4096, 1, 60_000, 0], saved };
+        let call =
+            InterruptedCall { number: libc::SYS_poll, arguments: [4096, 1, 60_000, 0], saved };
 
         assert_eq!(call.repetition(Duration::from_secs(68)).unwrap()[0], (libc::RDX, 2501));
         assert_eq!(call.repetition(Duration::from_secs(99)).unwrap()[0], (libc::RDX, 1));

@@ -1,34 +1,34 @@
 //! Resolves the paths of the files that a container watches with inotify(7).
 //!
-//! The kernel identifies a watched file by device and inode, which are meaningless on another machine. CRIU
-//! needs the path and cannot resolve it on overlayfs, which has no file handles (open_by_handle_at(2)). So
-//! this module searches for the file while the container is still running and passes the path to CRIU, which
-//! rechecks the device and inode. If a file is not found here, CRIU reports the error.
+//! The kernel identifies a watched file by device and inode, which are meaningless on another
+//! machine. CRIU needs the path and cannot resolve it on overlayfs, which has no file handles
+//! (open_by_handle_at(2)). So this module searches for the file while the container is still
+//! running and passes the path to CRIU, which rechecks the device and inode. If a file is not found
+//! here, CRIU reports the error.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, fstat, major, minor, open, openat2, readlinkat,
-    stat, statat,
-};
-use rustix::io::Errno;
-
 use dray_linux::process::descriptors;
 use dray_process::freezer::Freezer;
 use dray_process::kernel::stat_device;
+use rustix::fs::{
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, fstat, major, minor, open, openat2,
+    readlinkat, stat, statat,
+};
+use rustix::io::Errno;
 
-/// Maximum total size of the directory paths queued in the search for inotify-watched files. Bounds memory
-/// use, because a container can have any number of directories.
+/// Maximum total size of the directory paths queued in the search for inotify-watched files. Bounds
+/// memory use, because a container can have any number of directories.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
 /// A file's device and inode numbers, in the kernel's `fdinfo` encoding.
 type Inode = (u64, u64);
 
-/// Returns the in-container paths of all files that the container's processes watch with inotify. `root` leads to
-/// the container's root directory.
+/// Returns the in-container paths of all files that the container's processes watch with inotify.
+/// `root` leads to the container's root directory.
 pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
     let pids = freezer.pids().unwrap_or_default();
     let watched = distinct(pids.into_iter().flat_map(watched_by));
@@ -43,8 +43,9 @@ pub fn paths(root: &Path, freezer: &Freezer) -> Vec<String> {
 /// This searches the overlay's `layers`, because listing its `root` would trigger the watches.
 pub fn dangling(root: &Path, layers: &[PathBuf], pids: &[i32]) -> io::Result<Vec<PathBuf>> {
     let overlay = fdinfo_device(stat(root)?.st_dev);
-    let watched =
-        distinct(pids.iter().flat_map(|pid| watched_by(*pid)).filter(|(device, _)| *device == overlay));
+    let watched = distinct(
+        pids.iter().flat_map(|pid| watched_by(*pid)).filter(|(device, _)| *device == overlay),
+    );
 
     let mut found = Vec::new();
     if watched.is_empty() {
@@ -87,8 +88,9 @@ fn fdinfo_device(device: u64) -> u64 {
 
 /// Returns the devices, in stat(2) encoding, on which the given processes watch files with inotify.
 ///
-/// Do not freeze or thaw these filesystems during a dump: the kernel then omits the file handles from the
-/// watches in `fdinfo` (`show_mark_fhandle` cannot take the superblock lock), and CRIU fails to parse them.
+/// Do not freeze or thaw these filesystems during a dump: the kernel then omits the file handles
+/// from the watches in `fdinfo` (`show_mark_fhandle` cannot take the superblock lock), and CRIU
+/// fails to parse them.
 #[must_use]
 pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
     pids.iter().flat_map(|pid| watched_by(*pid)).map(|(device, _)| stat_device(device)).collect()
@@ -97,35 +99,39 @@ pub fn watched_devices(pids: &[i32]) -> BTreeSet<u64> {
 /// Returns the files that one process watches with inotify.
 fn watched_by(pid: i32) -> BTreeSet<Inode> {
     let fds = descriptors(pid, |link| link == "anon_inode:inotify").unwrap_or_default();
-    let lists = fds.iter().filter_map(|fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok());
+    let lists =
+        fds.iter().filter_map(|fd| fs::read_to_string(format!("/proc/{pid}/fdinfo/{fd}")).ok());
     distinct(lists.flat_map(|list| list.lines().filter_map(inode).collect::<Vec<_>>()))
 }
 
-/// Deduplicates inodes incrementally. Every duplicate of an inotify descriptor lists all watches again, and
-/// `collect` would buffer them all first.
+/// Deduplicates inodes incrementally. Every duplicate of an inotify descriptor lists all watches
+/// again, and `collect` would buffer them all first.
 fn distinct(all: impl Iterator<Item = Inode>) -> BTreeSet<Inode> {
     let mut set = BTreeSet::new();
     set.extend(all);
     set
 }
 
-/// Parses `inotify wd:1 ino:11c588 sdev:55 mask:100 ...`. The numbers are hexadecimal (proc_pid_fdinfo(5)).
+/// Parses `inotify wd:1 ino:11c588 sdev:55 mask:100 ...`. The numbers are hexadecimal
+/// (proc_pid_fdinfo(5)).
 pub fn inode(line: &str) -> Option<Inode> {
     let rest = line.strip_prefix("inotify ")?;
     let field = |name: &str| {
-        let value = rest.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix(':'))?;
+        let value =
+            rest.split(' ').find_map(|field| field.strip_prefix(name)?.strip_prefix(':'))?;
         u64::from_str_radix(value, 16).ok()
     };
     Some((field("sdev")?, field("ino")?))
 }
 
-/// Opens a directory inside the container. `resolve` controls whether symlinks and mount points are followed.
+/// Opens a directory inside the container. `resolve` controls whether symlinks and mount points are
+/// followed.
 fn directory(at: impl AsFd, path: &Path, resolve: ResolveFlags) -> rustix::io::Result<OwnedFd> {
     openat2(at, path, OFlags::NOATIME | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty(), resolve)
 }
 
-/// Searches the container's root filesystem breadth-first for the paths of the `wanted` inodes, until all are
-/// found.
+/// Searches the container's root filesystem breadth-first for the paths of the `wanted` inodes,
+/// until all are found.
 fn find(root: &OwnedFd, mut wanted: BTreeSet<Inode>) -> Vec<String> {
     let within = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let mut found = Vec::new();
@@ -194,7 +200,8 @@ mod tests {
         let device = fs::metadata(&below).unwrap().dev();
         assert!(watched_devices(&[std::process::id().cast_signed()]).contains(&device));
         let own: BTreeSet<Inode> = watched_by(std::process::id().cast_signed());
-        let watched: BTreeSet<Inode> = own.into_iter().filter(|(_, number)| *number == inode).collect();
+        let watched: BTreeSet<Inode> =
+            own.into_iter().filter(|(_, number)| *number == inode).collect();
         assert_eq!(watched.len(), 1);
         let root = directory(CWD, dir.path(), ResolveFlags::empty()).unwrap();
         assert_eq!(find(&root, watched), ["/a/b"]);

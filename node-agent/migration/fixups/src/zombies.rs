@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::syscall_entry::SyscallEntry;
 use dray_process::sys::ptrace;
+
+use crate::syscall_entry::SyscallEntry;
 
 /// The highest exit code that CRIU restores.
 const CRIU_EXIT_CODE_MAX: i32 = 127;
@@ -20,7 +21,8 @@ impl PendingExits {
     pub(crate) fn of(zombies: &BTreeMap<i32, i32>) -> Self {
         let mut pending = zombies.clone();
         pending.retain(|_, status| {
-            libc::WEXITSTATUS(*status) > CRIU_EXIT_CODE_MAX || libc::WTERMSIG(*status) > libc::SIGSYS
+            libc::WEXITSTATUS(*status) > CRIU_EXIT_CODE_MAX
+                || libc::WTERMSIG(*status) > libc::SIGSYS
         });
 
         Self(pending)
@@ -39,7 +41,9 @@ impl PendingExits {
 
         let mut registers = call.registers;
         match registers.orig_rax.cast_signed() {
-            libc::SYS_exit_group => registers.rdi = libc::WEXITSTATUS(status).cast_unsigned().into(),
+            libc::SYS_exit_group => {
+                registers.rdi = libc::WEXITSTATUS(status).cast_unsigned().into()
+            }
             libc::SYS_kill => registers.rsi = libc::WTERMSIG(status).cast_unsigned().into(),
             _ => return Ok(()),
         }

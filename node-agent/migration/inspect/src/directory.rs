@@ -8,11 +8,11 @@
 use std::io;
 use std::mem::MaybeUninit;
 
+use dray_linux::process::{duplicate_fd, pidfd};
 use rustix::fs::{RawDir, fstat, fstatfs};
 use rustix::io::Errno;
 
 use crate::proc::Fields;
-use dray_linux::process::{duplicate_fd, pidfd};
 
 /// How far a directory has been read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,9 @@ impl DirectoryPosition {
         let counts_entries = match fstatfs(&directory)?.f_type {
             libc::TMPFS_MAGIC => true,
             // A merged directory shows one link. It may have been merged since it was opened.
-            libc::OVERLAYFS_SUPER_MAGIC => u32::try_from(offset).is_ok() || fstat(&directory)?.st_nlink == 1,
+            libc::OVERLAYFS_SUPER_MAGIC => {
+                u32::try_from(offset).is_ok() || fstat(&directory)?.st_nlink == 1
+            }
             _ => false,
         };
         if !counts_entries {

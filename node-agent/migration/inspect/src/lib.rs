@@ -1,5 +1,5 @@
-//! Checks around a migration: preflight checks of the running container, validation of the CRIU images, and
-//! verification of the restored processes.
+//! Checks around a migration: preflight checks of the running container, validation of the CRIU
+//! images, and verification of the restored processes.
 
 mod directory;
 pub mod manifest;

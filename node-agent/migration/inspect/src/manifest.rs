@@ -1,38 +1,40 @@
-//! The dump manifest (`dray.json`). It is stored with CRIU's images and lists what a restore must provide.
+//! The dump manifest (`dray.json`). It is stored with CRIU's images and lists what a restore must
+//! provide.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
 use dray_fixups::cgroups::CgroupTree;
 use dray_fixups::locks::HeldLock;
 use dray_fixups::terminals::Terminal;
 use dray_fixups::vdso::HandlerReturns;
 use dray_linux::error::{OsContext, OsError};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
-/// Name of the file with Dray's content checksums (`verify: contents`) in the CRIU image directory. CRIU
-/// ignores the file. The target node reads at most [`dray_process::bounded::TEXT_BYTES_MAX`] of it, which is enough for 1.5
-/// TiB of memory.
+/// Name of the file with Dray's content checksums (`verify: contents`) in the CRIU image directory.
+/// CRIU ignores the file. The target node reads at most [`dray_process::bounded::TEXT_BYTES_MAX`]
+/// of it, which is enough for 1.5 TiB of memory.
 pub(crate) const CONTENTS_FILE: &str = "dray-contents.json";
 
-/// Name of the file in the CRIU image directory that records the dumped processes' state, for verifying the
-/// restore. CRIU ignores the file.
+/// Name of the file in the CRIU image directory that records the dumped processes' state, for
+/// verifying the restore. CRIU ignores the file.
 pub(crate) const SNAPSHOT_FILE: &str = "dray-snapshot.json";
 
-/// File name of the dump manifest (Dray's metadata for a restore) in the CRIU image directory. CRIU ignores
-/// the file.
+/// File name of the dump manifest (Dray's metadata for a restore) in the CRIU image directory. CRIU
+/// ignores the file.
 const MANIFEST_FILE: &str = "dray.json";
 
-/// The format version of the dump manifest (`dray.json`, stored with CRIU's images) that this build writes
-/// and reads.
+/// The format version of the dump manifest (`dray.json`, stored with CRIU's images) that this build
+/// writes and reads.
 const FORMAT_VERSION: u32 = 1;
 
-/// Inode numbers of the stdin, stdout and stderr pipes that the shim created. `None` for a stream without a pipe.
+/// Inode numbers of the stdin, stdout and stderr pipes that the shim created. `None` for a stream
+/// without a pipe.
 ///
-/// They can't be read from init's descriptors 0 to 2, which the application may redirect at any time.
+/// They can't be read from init's descriptors 0 to 2, which the application may redirect at any
+/// time.
 pub type StdioPipes = [Option<u64>; 3];
 
 /// CRIU's external resource key for a PID namespace that belongs to another container.
@@ -61,9 +63,13 @@ pub enum DumpManifestError {
     #[error(transparent)]
     Os(#[from] OsError),
     /// The dump manifest was written by a Dray version that uses a different format.
-    #[error("dump manifest {path} has unsupported format version {found} (expected {FORMAT_VERSION})")]
+    #[error(
+        "dump manifest {path} has unsupported format version {found} (expected {FORMAT_VERSION})"
+    )]
     Format { path: PathBuf, found: u32 },
-    #[error("the checkpoint requires a mount at {path}, which the restored container does not have")]
+    #[error(
+        "the checkpoint requires a mount at {path}, which the restored container does not have"
+    )]
     MountMissing {
         /// The mount point inside the container.
         path: PathBuf,
@@ -72,7 +78,11 @@ pub enum DumpManifestError {
 
 impl DumpManifest {
     #[must_use]
-    pub fn new(stdio: StdioPipes, mounts: impl IntoIterator<Item = PathBuf>, locks: Vec<HeldLock>) -> Self {
+    pub fn new(
+        stdio: StdioPipes,
+        mounts: impl IntoIterator<Item = PathBuf>,
+        locks: Vec<HeldLock>,
+    ) -> Self {
         Self {
             format: FORMAT_VERSION,
             stdio,
@@ -91,12 +101,13 @@ impl DumpManifest {
         Ok(fs::write(&path, text).path_context("write", &path)?)
     }
 
-    /// Reads the dump manifest (`dray.json`) from a CRIU image directory. Fails if it is missing, malformed
-    /// or has an unsupported format version.
+    /// Reads the dump manifest (`dray.json`) from a CRIU image directory. Fails if it is missing,
+    /// malformed or has an unsupported format version.
     pub fn read(images: &Path) -> Result<Self, DumpManifestError> {
         let path = images.join(MANIFEST_FILE);
         let text = fs::read(&path).path_context("read", &path)?;
-        let manifest: Self = serde_json::from_slice(&text).path_context("parse dump manifest", &path)?;
+        let manifest: Self =
+            serde_json::from_slice(&text).path_context("parse dump manifest", &path)?;
         if manifest.format != FORMAT_VERSION {
             return Err(DumpManifestError::Format { path, found: manifest.format });
         }
@@ -116,8 +127,8 @@ impl DumpManifest {
     }
 }
 
-/// Returns the key that identifies an external mount to CRIU in both dump and restore: the path, with
-/// characters that CRIU would interpret escaped.
+/// Returns the key that identifies an external mount to CRIU in both dump and restore: the path,
+/// with characters that CRIU would interpret escaped.
 pub fn mount_key(path: &Path) -> String {
     let mut key = String::from("mount");
     for byte in path.as_os_str().as_encoded_bytes() {
@@ -148,8 +159,11 @@ mod tests {
 
     #[test]
     fn reports_path_of_missing_mount() {
-        let manifest =
-            DumpManifest::new([None; 3], [PathBuf::from("/dev"), PathBuf::from("/data")], Vec::new());
+        let manifest = DumpManifest::new(
+            [None; 3],
+            [PathBuf::from("/dev"), PathBuf::from("/data")],
+            Vec::new(),
+        );
         let provided = [Path::new("/dev"), Path::new("/more")];
         let error = manifest.check_mounts(provided).unwrap_err().to_string();
         assert!(error.contains("/data"), "{error}");

@@ -1,14 +1,17 @@
-//! Preflight checks: detects what would make a migration fail, while the container is still running.
+//! Preflight checks: detects what would make a migration fail, while the container is still
+//! running.
 //!
-//! [`inspect`] collects facts from the kernel and evaluates them. The checks are incomplete: an application
-//! can change state a moment later, and CRIU may still refuse the dump. But they have no false positives: a
-//! container with a [`Blocker`] can't be migrated right now. Each blocker names the problem, the affected
-//! process and a remedy.
+//! [`inspect`] collects facts from the kernel and evaluates them. The checks are incomplete: an
+//! application can change state a moment later, and CRIU may still refuse the dump. But they have
+//! no false positives: a container with a [`Blocker`] can't be migrated right now. Each blocker
+//! names the problem, the affected process and a remedy.
 //!
 //! - [`PreflightReport`], [`Blocker`]: the result of the checks
-//! - [`quick_inspect`], [`confirm_blockers`], [`inspect_frozen`]: rechecks for blockers that appeared during pre-copy
+//! - [`quick_inspect`], [`confirm_blockers`], [`inspect_frozen`]: rechecks for blockers that
+//!   appeared during pre-copy
 //! - [`inspect_passively`]: the periodic check of a container that nobody is migrating
-//! - [`TargetRequirements`], [`TargetCapacity`]: what the container requires and what the target node has available
+//! - [`TargetRequirements`], [`TargetCapacity`]: what the container requires and what the target
+//!   node has available
 //! - [`cpu`]: the CPU features that applications may depend on
 //! - [`diag`]: unaccepted connections, which must be checked again once the container is frozen
 
@@ -29,15 +32,13 @@ mod shared_locks;
 mod target;
 pub mod zombies;
 
-use dray_fixups::{cgroups, chroot, terminals, vfork};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{io, thread};
 
-use thiserror::Error;
-
 use diag::AcceptQueue;
+use dray_fixups::{cgroups, chroot, terminals, vfork};
 use dray_process::freezer::{Freezer, FreezerError};
 use facts::{ContainerFacts, ProcessFacts, SocketAccess};
 pub use freeze_time::ObjectCounts;
@@ -53,8 +54,10 @@ pub use report::{
 pub use sensitive::{find_lucene_lock, find_sensitive_file};
 pub use shared_locks::{confirm_shared_locks, find_shared_locks};
 pub use target::{TargetCapacity, TargetRequirements, free_bytes};
+use thiserror::Error;
 
-/// Number of consecutive scans of a container that must find a migration blocker before it is reported.
+/// Number of consecutive scans of a container that must find a migration blocker before it is
+/// reported.
 const SCAN_COUNT: u32 = 4;
 /// Delay between consecutive scans of a container for migration blockers.
 const SCAN_INTERVAL: Duration = Duration::from_millis(20);
@@ -74,28 +77,33 @@ pub enum PreflightError {
     },
 }
 
-/// Runs the full migration preflight checks on a container. `mounts` are the mount points that a restore will
-/// provide, as paths inside the container.
+/// Runs the full migration preflight checks on a container. `mounts` are the mount points that a
+/// restore will provide, as paths inside the container.
 ///
-/// Transient blockers, such as a connection whose peer isn't visible yet or a process that is about to exit,
-/// aren't reported. Filtering them out takes up to 100 ms.
+/// Transient blockers, such as a connection whose peer isn't visible yet or a process that is about
+/// to exit, aren't reported. Filtering them out takes up to 100 ms.
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
-pub fn inspect(init: i32, freezer: &Freezer, mounts: &[PathBuf]) -> Result<PreflightReport, PreflightError> {
+pub fn inspect(
+    init: i32,
+    freezer: &Freezer,
+    mounts: &[PathBuf],
+) -> Result<PreflightReport, PreflightError> {
     scan_repeatedly(|| {
         if let Some(report) = check_exited_main_thread(freezer)? {
             return Ok(report);
         }
-        let mut facts = gather(init, freezer, SocketAccess::Duplicate(&sockets_to_duplicate(init)?))?;
+        let mut facts =
+            gather(init, freezer, SocketAccess::Duplicate(&sockets_to_duplicate(init)?))?;
         add_slow_facts(&mut facts).map_err(|cause| PreflightError::Init { init, cause })?;
         Ok(report(&facts, mounts))
     })
 }
 
-/// Runs a single quick scan for migration blockers in a container that is about to be frozen, skipping memory
-/// usage, file locks held by outside processes and pending connections. The blockers found may be transient:
-/// see [`confirm_blockers`].
+/// Runs a single quick scan for migration blockers in a container that is about to be frozen,
+/// skipping memory usage, file locks held by outside processes and pending connections. The
+/// blockers found may be transient: see [`confirm_blockers`].
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
@@ -111,8 +119,8 @@ pub fn quick_inspect(
     Ok(report(&gather(init, freezer, SocketAccess::Duplicate(&inodes))?, mounts))
 }
 
-/// Like [`quick_inspect`], but without duplicating the container's sockets, so it misses the blockers that only their
-/// options show.
+/// Like [`quick_inspect`], but without duplicating the container's sockets, so it misses the
+/// blockers that only their options show.
 ///
 /// # Errors
 /// Fails if the container has exited or can't be inspected.
@@ -133,7 +141,8 @@ fn sockets_to_duplicate(init: i32) -> Result<BTreeSet<u64>, PreflightError> {
 
 fn check_exited_main_thread(freezer: &Freezer) -> Result<Option<PreflightReport>, PreflightError> {
     let found = zombies::with_threads(&freezer.pids()?);
-    Ok(found.map(|blocker| PreflightReport { blockers: vec![blocker], ..PreflightReport::default() }))
+    Ok(found
+        .map(|blocker| PreflightReport { blockers: vec![blocker], ..PreflightReport::default() }))
 }
 
 /// Repeats [`quick_inspect`] and reports only the migration blockers that persist.
@@ -159,7 +168,8 @@ fn scan_repeatedly(
         }
         thread::sleep(SCAN_INTERVAL);
         let again = scan()?;
-        let stays = |blocker: &Blocker| report.blockers.iter().any(|before| before.is_same_as(blocker));
+        let stays =
+            |blocker: &Blocker| report.blockers.iter().any(|before| before.is_same_as(blocker));
         report = PreflightReport {
             blockers: again.blockers.iter().filter(|now| stays(now)).cloned().collect(),
             ..again
@@ -189,7 +199,11 @@ fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
         huge_bytes: sum(evaluate::private_huge_bytes) + unlinked.huge_pages,
         ghost_bytes: unlinked.ghosts,
         deleted_bytes: unlinked.writable_layer,
-        bits32: facts.processes.iter().find(|process| process.bits32).map(|process| process.name.clone()),
+        bits32: facts
+            .processes
+            .iter()
+            .find(|process| process.bits32)
+            .map(|process| process.name.clone()),
         defer_accept_ports: descriptors.filter_map(|fd| Some(fd.defer_accept?.port)).collect(),
     }
 }
@@ -197,13 +211,18 @@ fn report(facts: &ContainerFacts, mounts: &[PathBuf]) -> PreflightReport {
 fn terminal_blockers(processes: &[ProcessFacts]) -> Vec<Blocker> {
     let read = |process: &ProcessFacts| {
         let open = process.descriptors.iter().filter(|fd| terminals::is_terminal(&fd.link));
-        terminals::ProcessTerminals::read(process.pid, &open.map(|fd| fd.fd).collect::<Vec<_>>()).ok()
+        terminals::ProcessTerminals::read(process.pid, &open.map(|fd| fd.fd).collect::<Vec<_>>())
+            .ok()
     };
     let blockers = terminals::blockers(&processes.iter().filter_map(read).collect::<Vec<_>>());
     blockers.into_iter().map(|(process, cause)| Blocker::Terminal { process, cause }).collect()
 }
 
-fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<ContainerFacts, PreflightError> {
+fn gather(
+    init: i32,
+    freezer: &Freezer,
+    sockets: SocketAccess<'_>,
+) -> Result<ContainerFacts, PreflightError> {
     let failed = |cause| PreflightError::Init { init, cause };
     dray_process::kernel::ensure_readable().map_err(failed)?;
     let pids = freezer.pids()?;
@@ -212,7 +231,8 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<Con
 
     let mut processes = Vec::new();
     for &pid in &pids {
-        let found = if pid == init { Ok(first.clone()) } else { facts::process(pid, sockets, &mut budget) };
+        let found =
+            if pid == init { Ok(first.clone()) } else { facts::process(pid, sockets, &mut budget) };
         // A process that is in the middle of an exec fails only once.
         match found.or_else(|_| facts::process(pid, sockets, &mut budget)) {
             Ok(process) => processes.push(process),
@@ -239,8 +259,8 @@ fn gather(init: i32, freezer: &Freezer, sockets: SocketAccess<'_>) -> Result<Con
     })
 }
 
-/// Collects the expensive information about a container that [`quick_inspect`] skips: file locks, memory
-/// usage and pending connections.
+/// Collects the expensive information about a container that [`quick_inspect`] skips: file locks,
+/// memory usage and pending connections.
 fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     let init = facts.init.pid;
     let mut descriptors = facts.processes.iter().flat_map(|process| &process.descriptors);
@@ -258,8 +278,8 @@ fn add_slow_facts(facts: &mut ContainerFacts) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the listeners whose accept queue holds the same connections in every scan. A single scan isn't
-/// enough, because a busy server always has some connections queued.
+/// Returns the listeners whose accept queue holds the same connections in every scan. A single scan
+/// isn't enough, because a busy server always has some connections queued.
 fn stalled_listeners(init: i32, mut waiting: Vec<AcceptQueue>) -> io::Result<Vec<AcceptQueue>> {
     if waiting.is_empty() {
         return Ok(waiting);

@@ -1,12 +1,13 @@
-//! Reads `/proc/PID` for preflight and verification. Sizes are bounded and invalid UTF-8 is replaced, because a container controls
-//! what these files contain.
+//! Reads `/proc/PID` for preflight and verification. Sizes are bounded and invalid UTF-8 is
+//! replaced, because a container controls what these files contain.
+use std::fmt::Display;
+use std::io;
+use std::os::fd::OwnedFd;
+
 use dray_linux::mount_view::MountView;
 use dray_process::bounded::TEXT_BYTES_MAX;
 use rustix::buffer::spare_capacity;
 use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, Stat, openat, readlinkat, statat};
-use std::fmt::Display;
-use std::io;
-use std::os::fd::OwnedFd;
 
 /// Read buffer size for files in `/proc`.
 const READ_BYTES: usize = 4096;
@@ -17,8 +18,8 @@ pub(crate) fn mountinfo(pid: i32) -> io::Result<String> {
     ProcDir::open(view.dir().display().to_string())?.read("mountinfo")
 }
 
-/// An open directory under `/proc`. It is kept open because resolving its path again for each file in it
-/// would take longer than reading the file.
+/// An open directory under `/proc`. It is kept open because resolving its path again for each file
+/// in it would take longer than reading the file.
 pub(crate) struct ProcDir {
     dir: OwnedFd,
     path: String,
@@ -58,19 +59,19 @@ impl ProcDir {
             .unwrap_or_else(|odd| String::from_utf8_lossy(odd.as_bytes()).into_owned()))
     }
 
-    /// Returns a symlink's target as printable ASCII. Deleted files get a placeholder, because CRIU may
-    /// rename them.
+    /// Returns a symlink's target as printable ASCII. Deleted files get a placeholder, because CRIU
+    /// may rename them.
     pub(crate) fn link(&self, name: &str) -> io::Result<String> {
-        let target =
-            readlinkat(&self.dir, name, Vec::new()).map_err(|errno| failed(&self.path, name, errno))?;
+        let target = readlinkat(&self.dir, name, Vec::new())
+            .map_err(|errno| failed(&self.path, name, errno))?;
         let target = target.as_bytes();
         let is_deleted = target.ends_with(b" (deleted)") && !target.starts_with(b"/memfd:");
         Ok(if is_deleted { Self::DELETED.to_owned() } else { target.escape_ascii().to_string() })
     }
 
-    /// Like [`ProcDir::link`], but describes a memory-mapped file with several hard links by its size instead
-    /// of its path. The path may change in a restore, because CRIU maps all hard links of a file, such as the
-    /// busybox applets, under one name.
+    /// Like [`ProcDir::link`], but describes a memory-mapped file with several hard links by its
+    /// size instead of its path. The path may change in a restore, because CRIU maps all hard links
+    /// of a file, such as the busybox applets, under one name.
     pub(crate) fn mapped(&self, name: &str) -> io::Result<(String, Stat)> {
         let path = self.link(name)?;
         let stat = self.stat(name)?;
@@ -93,7 +94,8 @@ impl ProcDir {
     pub(crate) fn numeric_entries(&self) -> io::Result<Vec<i32>> {
         let mut numbers = Vec::new();
         for entry in Dir::read_from(&self.dir)? {
-            numbers.extend(entry?.file_name().to_str().ok().and_then(|name| name.parse::<i32>().ok()));
+            numbers
+                .extend(entry?.file_name().to_str().ok().and_then(|name| name.parse::<i32>().ok()));
         }
         Ok(numbers)
     }
@@ -116,14 +118,15 @@ impl<'a> Fields<'a> {
         self.0.iter().find(|field| field.0 == name).map_or("", |field| field.1.trim())
     }
 
-    /// Returns the last number in a field. For `NSpid` and similar fields, that is the ID inside the
-    /// container.
+    /// Returns the last number in a field. For `NSpid` and similar fields, that is the ID inside
+    /// the container.
     pub(crate) fn innermost(&self, name: &str) -> u32 {
         self.get(name).rsplit('\t').next().and_then(|last| last.parse().ok()).unwrap_or(0)
     }
 
     pub(crate) fn bits(&self, name: &str) -> io::Result<u64> {
-        u64::from_str_radix(self.get(name), 16)
-            .map_err(|_| io::Error::other(format!("missing or invalid field {name} in the process status")))
+        u64::from_str_radix(self.get(name), 16).map_err(|_| {
+            io::Error::other(format!("missing or invalid field {name} in the process status"))
+        })
     }
 }

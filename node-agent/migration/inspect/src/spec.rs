@@ -1,12 +1,15 @@
-//! The parameters of a CRIU dump or restore, and the privilege limits that a restored container must keep.
+//! The parameters of a CRIU dump or restore, and the privilege limits that a restored container
+//! must keep.
 
-use crate::manifest::StdioPipes;
-use dray_criu::SharedNamespaces;
-use dray_process::freezer::Freezer;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
+
+use dray_criu::SharedNamespaces;
+use dray_process::freezer::Freezer;
+use serde::{Deserialize, Serialize};
+
+use crate::manifest::StdioPipes;
 
 /// Which container to dump, and where to put the CRIU images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,11 +28,11 @@ pub struct DumpSpec {
     pub stdio: StdioPipes,
     /// How much CRIU logs.
     pub log_level: CriuLogLevel,
-    /// The namespaces that the container shares with its task's main container. `None` for the main container
-    /// itself.
+    /// The namespaces that the container shares with its task's main container. `None` for the main
+    /// container itself.
     pub shares: Option<SharedNamespaces>,
-    /// Whether to store checksums of all the container's memory with the CRIU images, for the restore to
-    /// verify.
+    /// Whether to store checksums of all the container's memory with the CRIU images, for the
+    /// restore to verify.
     pub checksums: bool,
     /// The `st_dev` of the file systems whose files must keep their inode numbers.
     pub stable_devices: Vec<u64>,
@@ -64,15 +67,16 @@ pub struct RestoreSpec {
     pub images: PathBuf,
     /// The directory for CRIU's log.
     pub logs: PathBuf,
-    /// The mount point that becomes the container's root. It must be mounted in the caller's mount namespace
-    /// the same way as the dumped container's root. CRIU can also access its parent directory.
+    /// The mount point that becomes the container's root. It must be mounted in the caller's mount
+    /// namespace the same way as the dumped container's root. CRIU can also access its parent
+    /// directory.
     pub root: PathBuf,
     /// Host sources for the dumped container's external mounts.
     pub mounts: Vec<MountSource>,
     /// The container's cgroup directories, one per hierarchy.
     pub cgroups: Vec<PathBuf>,
-    /// The privileges that the container may have; CRIU images that request more are rejected. `None` skips
-    /// this validation, which is safe only for images that never left this machine.
+    /// The privileges that the container may have; CRIU images that request more are rejected.
+    /// `None` skips this validation, which is safe only for images that never left this machine.
     pub security_context: Option<RestoreSecurityContext>,
     /// How much CRIU logs.
     pub log_level: CriuLogLevel,
@@ -81,8 +85,8 @@ pub struct RestoreSpec {
     pub verify: VerifyMode,
     /// The namespaces shared with the task's main container. See `set_main_init`.
     pub shares: Option<SharedNamespaces>,
-    /// Whether the frozen original still has the very same files open. Its FIFOs then keep their data, and
-    /// its locks must be acquired after the restore.
+    /// Whether the frozen original still has the very same files open. Its FIFOs then keep their
+    /// data, and its locks must be acquired after the restore.
     pub shares_files: bool,
     /// The freeze time that the user has allowed. It extends internal timeouts.
     pub max_downtime: Option<Duration>,
@@ -93,8 +97,8 @@ pub struct RestoreSpec {
 pub struct MountSource {
     /// The mount point inside the container.
     pub path: PathBuf,
-    /// The mount point on the host. **It must already have the desired mount flags**: CRIU bind-mounts it and
-    /// does not always reapply the flags of the dumped mount.
+    /// The mount point on the host. **It must already have the desired mount flags**: CRIU
+    /// bind-mounts it and does not always reapply the flags of the dumped mount.
     pub source: PathBuf,
 }
 
@@ -113,15 +117,15 @@ pub enum TcpRestoreMode {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VerifyMode {
-    /// The restored container must match the process state recorded on the source node, and be confined to
-    /// its sandbox.
+    /// The restored container must match the process state recorded on the source node, and be
+    /// confined to its sandbox.
     #[default]
     Everything,
-    /// Only checks that the restored container is confined to its sandbox. Process state that CRIU loses is
-    /// reapplied, but nothing is compared with the state before the dump.
+    /// Only checks that the restored container is confined to its sandbox. Process state that CRIU
+    /// loses is reapplied, but nothing is compared with the state before the dump.
     Security,
-    /// For tests: the restored processes are fully compared with the dumped ones, but state that CRIU loses
-    /// isn't reapplied first.
+    /// For tests: the restored processes are fully compared with the dumped ones, but state that
+    /// CRIU loses isn't reapplied first.
     WithoutCarrying,
 }
 
@@ -147,8 +151,8 @@ pub struct RestoreSecurityContext {
     pub kernel_mounts: BTreeMap<PathBuf, KernelMount>,
     /// The paths in `kernel_mounts` that must be read-only.
     pub read_only_paths: BTreeSet<PathBuf>,
-    /// Mount points in the [`RestoreSpec`] that hide a path from the container, so the CRIU images must not
-    /// omit them.
+    /// Mount points in the [`RestoreSpec`] that hide a path from the container, so the CRIU images
+    /// must not omit them.
     pub masked_paths: BTreeSet<PathBuf>,
 }
 

@@ -1,18 +1,20 @@
-//! Validates CRIU images against the container's security context on this node before CRIU reads them.
+//! Validates CRIU images against the container's security context on this node before CRIU reads
+//! them.
 //!
-//! CRIU runs as root on the node and trusts its images, but they come from another node or from a file that a
-//! user imported. Validation rejects images that request more privileges than the container would get if it
-//! were started on this node.
+//! CRIU runs as root on the node and trusts its images, but they come from another node or from a
+//! file that a user imported. Validation rejects images that request more privileges than the
+//! container would get if it were started on this node.
 //!
-//! A task started on another kernel, or before a rolling upgrade, may lack some of this node's restrictions.
-//! Such a task is indistinguishable from a forged one, so validation adds the restrictions to the images (see
-//! [`AddedRestriction`]).
+//! A task started on another kernel, or before a rolling upgrade, may lack some of this node's
+//! restrictions. Such a task is indistinguishable from a forged one, so validation adds the
+//! restrictions to the images (see [`AddedRestriction`]).
 //!
-//! Some attributes need no check. A restored process sets its own priority, `oom_score_adj`, security label
-//! and all rlimits except `RLIMIT_NOFILE`. It does so inside its user namespace, where the kernel allows no
-//! more than it inherited from the shim.
+//! Some attributes need no check. A restored process sets its own priority, `oom_score_adj`,
+//! security label and all rlimits except `RLIMIT_NOFILE`. It does so inside its user namespace,
+//! where the kernel allows no more than it inherited from the shim.
 //!
-//! Validation does not protect against bugs in CRIU itself. See `docs/security.md` for the consequences.
+//! Validation does not protect against bugs in CRIU itself. See `docs/security.md` for the
+//! consequences.
 
 mod files;
 mod format;
@@ -25,21 +27,21 @@ mod schema;
 mod seccomp;
 mod vdso;
 
-pub use crate::spec::{KernelMount, RestoreSecurityContext};
-
-use dray_criu::wire;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dray_criu::wire;
+use dray_fixups::locks::HeldLock;
+use images::ImageDir;
 use thiserror::Error;
 
 use crate::manifest::DumpManifest;
 use crate::spec::RestoreSpec;
-use dray_fixups::locks::HeldLock;
-use images::ImageDir;
+pub use crate::spec::{KernelMount, RestoreSecurityContext};
 
-/// A restriction of this node that was missing from the CRIU images and that image validation added.
+/// A restriction of this node that was missing from the CRIU images and that image validation
+/// added.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error)]
 pub enum AddedRestriction {
     /// The processes keep their seccomp filters, and get this node's as well.
@@ -53,11 +55,13 @@ pub enum AddedRestriction {
 /// The reason CRIU images failed validation and must not be restored.
 #[derive(Debug, Error)]
 pub enum ImageValidationError {
-    /// The CRIU images request something that this node does not allow, as described by the message.
+    /// The CRIU images request something that this node does not allow, as described by the
+    /// message.
     #[error("{0}")]
     Forbidden(String),
     #[error(
-        "the CRIU images have the unknown field {field} in `{message}`: use the version of CRIU that Dray is tested with"
+        "the CRIU images have the unknown field {field} in `{message}`: use the version of CRIU \
+         that Dray is tested with"
     )]
     UnknownField { message: &'static str, field: u32 },
     #[error("a checkpoint image file is not in CRIU 4 format")]
@@ -81,8 +85,8 @@ macro_rules! require {
 }
 use require;
 
-/// Validates the CRIU images and adds any restrictions they lack. All mounts in `spec` must already be
-/// mounted and populated. Idempotent.
+/// Validates the CRIU images and adds any restrictions they lack. All mounts in `spec` must already
+/// be mounted and populated. Idempotent.
 pub fn validate_images(
     spec: &RestoreSpec,
     security: &RestoreSecurityContext,
@@ -90,7 +94,8 @@ pub fn validate_images(
 ) -> Result<BTreeSet<AddedRestriction>, ImageValidationError> {
     let mut images = ImageDir::open(&spec.images)?;
     let processes = processes::validate(&mut images, security)?;
-    let mount_namespace = namespaces::validate(&mut images, spec.shares, &security.ids, &processes)?;
+    let mount_namespace =
+        namespaces::validate(&mut images, spec.shares, &security.ids, &processes)?;
     seccomp::ensure_filters(&mut images, &security.filters, &processes)?;
     processes
         .iter()
@@ -108,8 +113,8 @@ pub fn check_format(images: &Path) -> Result<(), ImageValidationError> {
     ImageDir::open(images)?.check_fields()
 }
 
-/// Validates the descriptor and byte range of a file lock to restore. Locks come from the checkpoint's
-/// untrusted manifest, and the container's shim does arithmetic on them.
+/// Validates the descriptor and byte range of a file lock to restore. Locks come from the
+/// checkpoint's untrusted manifest, and the container's shim does arithmetic on them.
 fn check_lock(&HeldLock { process, fd, lock, .. }: &HeldLock) -> Result<(), ImageValidationError> {
     let last = lock.last.unwrap_or(lock.start);
     let is_possible = fd >= 0 && lock.start <= last && i64::try_from(last).is_ok();

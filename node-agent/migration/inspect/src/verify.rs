@@ -1,5 +1,5 @@
-//! Post-restore verification: compares a restored container with the frozen original, and reapplies the state
-//! that CRIU loses.
+//! Post-restore verification: compares a restored container with the frozen original, and reapplies
+//! the state that CRIU loses.
 //!
 //! ```text
 //! source:  CRIU stops all threads ─► inspect ─► snapshot is sent with the CRIU images
@@ -9,9 +9,10 @@
 //!
 //! Both inspections query the kernel, never CRIU or its images. [`Row`] lists what is compared.
 //!
-//! The snapshot (the recorded state of the frozen processes) is untrusted input from another node. State is
-//! therefore reapplied only inside the container and without host privileges, and the restored container is
-//! checked against this node's own security context regardless of the snapshot.
+//! The snapshot (the recorded state of the frozen processes) is untrusted input from another node.
+//! State is therefore reapplied only inside the container and without host privileges, and the
+//! restored container is checked against this node's own security context regardless of the
+//! snapshot.
 
 mod confinement;
 mod container;
@@ -34,17 +35,10 @@ mod timers;
 mod tmpfiles;
 mod watches;
 
-pub use crate::spec::VerifyMode;
-
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use thiserror::Error;
-
-use crate::manifest::{SNAPSHOT_FILE, StdioPipes};
-use crate::spec::{DumpSpec, RestoreSpec, TcpRestoreMode};
-use crate::validation::AddedRestriction;
 use container::{Container, Side};
 use contents::ContentChecksums;
 pub use contents::has_contents;
@@ -55,9 +49,15 @@ pub use options::{Socket, SocketOption};
 use snapshot::{Difference, Snapshot};
 pub use socket_files::bound_sockets;
 pub use table::Row;
+use thiserror::Error;
 
-/// Maximum number of differences between the original and the restored container that an error message
-/// describes in detail.
+use crate::manifest::{SNAPSHOT_FILE, StdioPipes};
+pub use crate::spec::VerifyMode;
+use crate::spec::{DumpSpec, RestoreSpec, TcpRestoreMode};
+use crate::validation::AddedRestriction;
+
+/// Maximum number of differences between the original and the restored container that an error
+/// message describes in detail.
 const NAMED_DIFFERENCES_MAX: usize = 3;
 
 /// The reason why a restored container couldn't be verified.
@@ -75,19 +75,21 @@ pub enum VerifyError {
     #[error("the restored task is outside of its sandbox: {0}")]
     Unconfined(String),
     /// The restored container differs from the frozen one.
-    #[error("the migration would change the task: {0} (see \"Verification\" in docs/compatibility.md)")]
+    #[error(
+        "the migration would change the task: {0} (see \"Verification\" in docs/compatibility.md)"
+    )]
     Changed(String),
     /// The restored container's memory differs from the frozen one's.
     #[error(transparent)]
     Contents(#[from] dray_process::checksums::ContentsDiffer),
 }
 
-/// The first phase of recording a container's state on the source node, for comparison after the restore. It
-/// runs in the background while CRIU seizes the frozen container.
+/// The first phase of recording a container's state on the source node, for comparison after the
+/// restore. It runs in the background while CRIU seizes the frozen container.
 pub struct EarlyInspection(BackgroundJob<(Container, Inspection)>);
 
-/// The second phase of recording a container's state on the source node, for comparison after the restore. It
-/// runs in the background while CRIU dumps the container.
+/// The second phase of recording a container's state on the source node, for comparison after the
+/// restore. It runs in the background while CRIU dumps the container.
 pub struct PendingSnapshot(BackgroundJob<CapturedSnapshot>);
 
 struct CapturedSnapshot {
@@ -96,9 +98,9 @@ struct CapturedSnapshot {
 }
 
 impl EarlyInspection {
-    /// Starts recording the frozen container's memory mappings. This is safe before CRIU has stopped the
-    /// threads: a frozen thread may still complete the system call it is blocked in, but no such call changes
-    /// mappings.
+    /// Starts recording the frozen container's memory mappings. This is safe before CRIU has
+    /// stopped the threads: a frozen thread may still complete the system call it is blocked in,
+    /// but no such call changes mappings.
     pub fn start(spec: &DumpSpec) -> Self {
         let DumpSpec { init, freezer, stable_devices, max_downtime, .. } = spec.clone();
         Self(BackgroundJob::spawn(move || {
@@ -109,15 +111,17 @@ impl EarlyInspection {
         }))
     }
 
-    /// Records the process state that CRIU's dump will disturb, then records the rest of the container's
-    /// state in the background. CRIU must have stopped all threads.
+    /// Records the process state that CRIU's dump will disturb, then records the rest of the
+    /// container's state in the background. CRIU must have stopped all threads.
     pub fn finish(self, spec: &DumpSpec) -> Result<PendingSnapshot, VerifyError> {
         // An exiting process isn't frozen and may be gone by now.
         let early = self.0.join().ok().filter(|(container, _)| container.is_current(&spec.freezer));
         let again = || Self::start(spec).0.join();
-        let (container, mut inspection) = early.map_or_else(again, Ok).map_err(VerifyError::Inspect)?;
+        let (container, mut inspection) =
+            early.map_or_else(again, Ok).map_err(VerifyError::Inspect)?;
         if spec.checksums {
-            // Compute checksums before CRIU continues and injects its parasite code into the processes.
+            // Compute checksums before CRIU continues and injects its parasite code into the
+            // processes.
             let contents = ContentChecksums::of_source(&container).map_err(VerifyError::Inspect)?;
             contents.write(&spec.images).map_err(VerifyError::Snapshot)?;
         }
@@ -135,8 +139,8 @@ impl EarlyInspection {
 }
 
 impl PendingSnapshot {
-    /// Waits until the container's state has been recorded, and writes this verification snapshot next to the
-    /// CRIU images.
+    /// Waits until the container's state has been recorded, and writes this verification snapshot
+    /// next to the CRIU images.
     pub fn finish(self, images: &Path) -> Result<(), VerifyError> {
         let captured = self.0.join().map_err(VerifyError::Inspect)?;
         socket_files::undelete(images, &captured.linked_sockets).map_err(VerifyError::Snapshot)?;
@@ -144,16 +148,16 @@ impl PendingSnapshot {
     }
 }
 
-/// Verifies a restore on the target node: holds the process state recorded on the source node, and the
-/// restored container to check against it.
+/// Verifies a restore on the target node: holds the process state recorded on the source node, and
+/// the restored container to check against it.
 pub struct RestoreVerifier {
     expected: Snapshot,
     container: Container,
     early: Option<BackgroundJob<Inspection>>,
 }
 
-/// Reads the verification snapshot (the process state recorded on the source node) on a background thread
-/// while CRIU restores.
+/// Reads the verification snapshot (the process state recorded on the source node) on a background
+/// thread while CRIU restores.
 pub struct SnapshotLoader(BackgroundJob<Snapshot>);
 
 impl SnapshotLoader {
@@ -162,8 +166,9 @@ impl SnapshotLoader {
         Self(BackgroundJob::spawn(move || Snapshot::read(&file).map(reapply::clamp_limits)))
     }
 
-    /// Waits for the process state recorded on the source node to load, and reapplies the parts that only the
-    /// restored processes themselves can set. Call this in CRIU's `post-restore` hook.
+    /// Waits for the process state recorded on the source node to load, and reapplies the parts
+    /// that only the restored processes themselves can set. Call this in CRIU's `post-restore`
+    /// hook.
     pub fn finish(
         self,
         init: i32,
@@ -171,8 +176,8 @@ impl SnapshotLoader {
         spec: &RestoreSpec,
     ) -> Result<RestoreVerifier, VerifyError> {
         let expected = self.0.join().map_err(VerifyError::Snapshot)?;
-        let container =
-            Container::find(init, freezer, Side::Target, spec.max_downtime).map_err(VerifyError::Inspect)?;
+        let container = Container::find(init, freezer, Side::Target, spec.max_downtime)
+            .map_err(VerifyError::Inspect)?;
         if spec.verify != VerifyMode::WithoutCarrying {
             socket_files::restore_paths(&expected, &container).map_err(VerifyError::Reapply)?;
             fifos::reopen(&expected, &container);
@@ -181,7 +186,8 @@ impl SnapshotLoader {
             tmpfiles::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             semaphores::restore(&expected, &container).map_err(VerifyError::Reapply)?;
             reapply::restore_personalities(&expected, &container).map_err(VerifyError::Reapply)?;
-            peers::restore_listener_credentials(&expected, &container).map_err(VerifyError::Reapply)?;
+            peers::restore_listener_credentials(&expected, &container)
+                .map_err(VerifyError::Reapply)?;
         }
         // Comes last, because init works on the whole file system above.
         root::restore(&expected, &container).map_err(VerifyError::Reapply)?;
@@ -190,7 +196,8 @@ impl SnapshotLoader {
 }
 
 impl RestoreVerifier {
-    /// Starts a background inspection of the state that CRIU has restored by the end of `post-restore`.
+    /// Starts a background inspection of the state that CRIU has restored by the end of
+    /// `post-restore`.
     pub fn start_early_inspection(&mut self, verify: VerifyMode) {
         if verify != VerifyMode::Security {
             let container = self.container.clone();
@@ -201,9 +208,9 @@ impl RestoreVerifier {
         }
     }
 
-    /// Checks the restored container's sandbox, reapplies the state that CRIU loses, and compares the
-    /// container with the state recorded on the source node. CRIU must have finished, and the container must
-    /// be frozen.
+    /// Checks the restored container's sandbox, reapplies the state that CRIU loses, and compares
+    /// the container with the state recorded on the source node. CRIU must have finished, and the
+    /// container must be frozen.
     pub fn verify(
         &mut self,
         spec: &RestoreSpec,
@@ -221,8 +228,10 @@ impl RestoreVerifier {
         ContentChecksums::verify(container, images)?;
         let mut failures = reapply::ReapplyErrors::new();
         if *verify != VerifyMode::WithoutCarrying {
-            peers::restore_peer_credentials(expected, container, cgroups).map_err(VerifyError::Reapply)?;
-            failures = reapply::reapply_all(expected, container, images).map_err(VerifyError::Reapply)?;
+            peers::restore_peer_credentials(expected, container, cgroups)
+                .map_err(VerifyError::Reapply)?;
+            failures =
+                reapply::reapply_all(expected, container, images).map_err(VerifyError::Reapply)?;
         }
         if *verify == VerifyMode::Security {
             return Ok(());
@@ -246,11 +255,12 @@ impl RestoreVerifier {
             inspection.threads(container)?;
             inspection.finish(container, StdioPipes::default())
         });
-        if matches!(completed, Some(Ok(has)) if !expected.missing_from(&has).any(|one| is_unwanted(&one))) {
+        if matches!(completed, Some(Ok(has)) if !expected.missing_from(&has).any(|one| is_unwanted(&one)))
+        {
             return Ok(());
         }
-        // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state that was
-        // reapplied later.
+        // Inspect again: the early inspection may have seen CRIU's own mappings, or missed state
+        // that was reapplied later.
         let has = inspect::all(container).map_err(VerifyError::Inspect)?;
         let differences: Vec<_> = expected.missing_from(&has).filter(is_unwanted).collect();
         if differences.is_empty() {
@@ -263,36 +273,56 @@ impl RestoreVerifier {
 
 /// Records a frozen container in `spec.images`, for [`compare`].
 pub fn record(spec: &DumpSpec) -> Result<(), VerifyError> {
-    let captured = EarlyInspection::start(spec).finish(spec)?.0.join().map_err(VerifyError::Inspect)?;
-    std::fs::write(spec.images.join(SNAPSHOT_FILE), captured.snapshot).map_err(VerifyError::Snapshot)
+    let captured =
+        EarlyInspection::start(spec).finish(spec)?.0.join().map_err(VerifyError::Inspect)?;
+    std::fs::write(spec.images.join(SNAPSHOT_FILE), captured.snapshot)
+        .map_err(VerifyError::Snapshot)
 }
 
 /// Compares a frozen container that CRIU had no part in with what [`record`] has written to `dir`.
 /// A copy that `shares_files` with its original gets its locks later.
-pub fn compare(init: i32, freezer: &Freezer, dir: &Path, shares_files: bool) -> Result<(), VerifyError> {
+pub fn compare(
+    init: i32,
+    freezer: &Freezer,
+    dir: &Path,
+    shares_files: bool,
+) -> Result<(), VerifyError> {
     let expected = Snapshot::read(&dir.join(SNAPSHOT_FILE)).map_err(VerifyError::Snapshot)?;
     let expected = reapply::clamp_limits(expected);
-    let container = Container::find(init, freezer, Side::Target, None).map_err(VerifyError::Inspect)?;
+    let container =
+        Container::find(init, freezer, Side::Target, None).map_err(VerifyError::Inspect)?;
     let has = inspect::all(&container).map_err(VerifyError::Inspect)?;
 
     let is_excused = |one: &Difference<'_>| one.is_rounding() || shares_files && one.is_file_lock();
     let differences: Vec<_> = expected.missing_from(&has).filter(|one| !is_excused(one)).collect();
     if !differences.is_empty() {
-        return Err(VerifyError::Changed(summary(&expected, &differences, &reapply::ReapplyErrors::new())));
+        return Err(VerifyError::Changed(summary(
+            &expected,
+            &differences,
+            &reapply::ReapplyErrors::new(),
+        )));
     }
     ContentChecksums::verify(&container, dir)
 }
 
-/// Describes the first few differences between the original and the restored container in detail, and lists
-/// only the categories of the rest.
-fn summary(had: &Snapshot, differences: &[Difference<'_>], failures: &reapply::ReapplyErrors) -> String {
+/// Describes the first few differences between the original and the restored container in detail,
+/// and lists only the categories of the rest.
+fn summary(
+    had: &Snapshot,
+    differences: &[Difference<'_>],
+    failures: &reapply::ReapplyErrors,
+) -> String {
     let (first, others) = differences.split_at(differences.len().min(NAMED_DIFFERENCES_MAX));
-    let describe = |difference: &Difference<'_>| match failures.get(&(difference.row, difference.subject)) {
-        Some(cause) => format!("{} ({cause})", had.describe(difference)),
-        None => had.describe(difference),
-    };
-    let rows: Vec<_> =
-        others.chunk_by(|one, next| one.row == next.row).map(|same| same[0].row.to_string()).collect();
-    let more = (!others.is_empty()).then(|| format!("and {} more, in {}", others.len(), rows.join(", ")));
+    let describe =
+        |difference: &Difference<'_>| match failures.get(&(difference.row, difference.subject)) {
+            Some(cause) => format!("{} ({cause})", had.describe(difference)),
+            None => had.describe(difference),
+        };
+    let rows: Vec<_> = others
+        .chunk_by(|one, next| one.row == next.row)
+        .map(|same| same[0].row.to_string())
+        .collect();
+    let more =
+        (!others.is_empty()).then(|| format!("and {} more, in {}", others.len(), rows.join(", ")));
     first.iter().map(describe).chain(more).collect::<Vec<_>>().join("; ")
 }

@@ -1,4 +1,5 @@
-//! Dirty-page tracking: finds which pages of a container's memory are present, and which have changed.
+//! Dirty-page tracking: finds which pages of a container's memory are present, and which have
+//! changed.
 //!
 //! ```text
 //! running:  scan ─► send dirty pages ─► scan ─► ...   each scan write-protects the pages it reports
@@ -6,30 +7,30 @@
 //! ```
 //!
 //! Scans cover private anonymous memory, including stacks and heaps, and anonymous shared memory
-//! ([`shared`]). In a migration ([`DirtyPageTracker::with_files`]) they also cover copy-on-write pages in private file
-//! mappings, and large [`memfds`]. Dray transfers this memory itself and excludes it from the CRIU dump ([`crate::exclude`]). CRIU
-//! dumps the rest, such as huge pages.
+//! ([`shared`]). In a migration ([`DirtyPageTracker::with_files`]) they also cover copy-on-write
+//! pages in private file mappings, and large [`memfds`]. Dray transfers this memory itself and
+//! excludes it from the CRIU dump ([`crate::exclude`]). CRIU dumps the rest, such as huge pages.
 //!
-//! **A page counts as dirty unless it is known to be clean.** The kernel tracks writes for each registered
-//! mapping. New or remapped mappings aren't registered, nor are those of a process created by `fork` or
-//! replaced by `exec`. A scan detects unregistered mappings, so it never has to guess what a process did.
+//! **A page counts as dirty unless it is known to be clean.** The kernel tracks writes for each
+//! registered mapping. New or remapped mappings aren't registered, nor are those of a process
+//! created by `fork` or replaced by `exec`. A scan detects unregistered mappings, so it never has
+//! to guess what a process did.
 //!
-//! With direct I/O, a device writes to process memory without the kernel marking the pages dirty. The
-//! recently dirtied pages of such a process are therefore checked again ([`direct`]).
+//! With direct I/O, a device writes to process memory without the kernel marking the pages dirty.
+//! The recently dirtied pages of such a process are therefore checked again ([`direct`]).
 //!
-//! Dray transfers a process's memory only if the process is 64-bit and shares its address space with no other
-//! process. Otherwise CRIU dumps all of it. If a process can't be stopped briefly to start tracking, its
-//! memory is transferred untracked: every page counts as dirty.
+//! Dray transfers a process's memory only if the process is 64-bit and shares its address space
+//! with no other process. Otherwise CRIU dumps all of it. If a process can't be stopped briefly to
+//! start tracking, its memory is transferred untracked: every page counts as dirty.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use thiserror::Error;
-
 use dray_linux::error::OsError;
 use dray_process::freezer::{Freezer, FreezerError};
 use dray_process::ranges::Ranges;
+use thiserror::Error;
 
 mod direct;
 mod engine;
@@ -65,17 +66,20 @@ pub fn processes(freezer: &Freezer) -> Result<BTreeMap<u32, i32>, FreezerError> 
         match process::container_pid(pid) {
             Ok(inside) => found.extend(inside.map(|inside| (inside, pid))),
             Err(cause) if read::is_process_gone(&cause) => {}
-            Err(cause) => return Err(OsError::new(format!("read /proc/{pid}/status"), cause).into()),
+            Err(cause) => {
+                return Err(OsError::new(format!("read /proc/{pid}/status"), cause).into());
+            }
         }
     }
     Ok(found)
 }
 
-/// The data from which on a file without a name is pre-copied. That takes a process on the target, and a few syscalls
-/// in the freeze.
+/// The data from which on a file without a name is pre-copied. That takes a process on the target,
+/// and a few syscalls in the freeze.
 pub const PRECOPIED_FILE_BYTES_MIN: u64 = 4 << 20;
 
-/// A container's mount points, each with whether the target recreates its files: those of the root and of a tmpfs.
+/// A container's mount points, each with whether the target recreates its files: those of the root
+/// and of a tmpfs.
 pub type MountPoints = BTreeMap<std::path::PathBuf, bool>;
 
 /// The kernel mechanism used to detect dirty pages.
@@ -89,8 +93,8 @@ pub enum DirtyTracking {
     None,
 }
 
-/// Tracks the dirty pages of one container. Dropping the tracker removes all tracking state from the
-/// container.
+/// Tracks the dirty pages of one container. Dropping the tracker removes all tracking state from
+/// the container.
 #[derive(Debug)]
 pub struct DirtyPageTracker {
     engine: DirtyTracking,
@@ -109,13 +113,13 @@ pub struct DirtyPageTracker {
 pub struct MemoryScan {
     /// The processes whose memory Dray transfers itself, outside of CRIU.
     pub processes: Vec<ProcessScan>,
-    /// Container PIDs of processes from the previous dirty-page scan whose memory Dray no longer transfers,
-    /// usually because they exited.
+    /// Container PIDs of processes from the previous dirty-page scan whose memory Dray no longer
+    /// transfers, usually because they exited.
     pub exited: Vec<u32>,
     /// The memfds that Dray transfers itself. [`DirtyPageTracker::compare`] fills this in.
     pub memfds: Vec<MemfdScan>,
-    /// Time spent comparing shared memory to find its changed pages. The final scan takes equally long for
-    /// this while the container is frozen.
+    /// Time spent comparing shared memory to find its changed pages. The final scan takes equally
+    /// long for this while the container is frozen.
     pub compare_time: Duration,
     /// Whether the container was frozen during the scan.
     is_exact: bool,
@@ -128,8 +132,8 @@ pub struct ProcessScan {
     pub process: u32,
     /// PID on the host.
     pub pid: i32,
-    /// Whether the process is new or has called `exec`. If so, all pages sent earlier for its container PID
-    /// are invalid.
+    /// Whether the process is new or has called `exec`. If so, all pages sent earlier for its
+    /// container PID are invalid.
     pub fresh: bool,
     /// The memory mappings that Dray transfers itself, outside of CRIU.
     pub mappings: Ranges,
@@ -139,7 +143,8 @@ pub struct ProcessScan {
     pub written: Ranges,
 }
 
-/// The result of comparing a memfd with the target's copy. Pages are addressed by their offset in the file.
+/// The result of comparing a memfd with the target's copy. Pages are addressed by their offset in
+/// the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemfdScan {
     /// Takes the place of a container PID; see [`crate::pages::FIRST_MEMFD_NUMBER`].
@@ -168,8 +173,9 @@ pub enum ScanError {
 }
 
 impl ProcessScan {
-    /// Returns the pages in `on_target` that the process no longer has on the migration's source node, and
-    /// that the target node must discard. Some may be sent again later, which is harmless.
+    /// Returns the pages in `on_target` that the process no longer has on the migration's source
+    /// node, and that the target node must discard. Some may be sent again later, which is
+    /// harmless.
     #[must_use]
     pub fn dropped(&self, on_target: &Ranges) -> Ranges {
         on_target.subtract(&self.present)

@@ -1,32 +1,33 @@
-//! The pager populates a restored container's memory lazily, while the container is already running.
+//! The pager populates a restored container's memory lazily, while the container is already
+//! running.
 //!
-//! CRIU restores the processes with empty mappings and keeps them stopped. The pager then takes over their
-//! page faults with userfaultfd(2). A thread that touches a missing page, directly or in a syscall, blocks
-//! until the pager has filled that page from the [page store](crate::pages). In the background, the pager
-//! fills all other pages in ascending address order.
+//! CRIU restores the processes with empty mappings and keeps them stopped. The pager then takes
+//! over their page faults with userfaultfd(2). A thread that touches a missing page, directly or in
+//! a syscall, blocks until the pager has filled that page from the [page store](crate::pages). In
+//! the background, the pager fills all other pages in ascending address order.
 //!
 //! ```text
 //! start ─► attaching ─► Ready ─► serving, filling ─► Filled
 //!              └── Failed: nothing may run   └── Failed: kill the container
 //! ```
 //!
-//! The pager is a small process forked by the shim. **A process must never see zeros instead of its memory
-//! contents, even if the pager dies.** The pager therefore shares the shim's file descriptor table: the
-//! userfaultfds stay open as long as the shim lives, so a faulting thread blocks, if necessary until it is
-//! killed. If the shim dies, the container is killed too. The pager exits when all memory is filled or all
-//! processes have exited.
+//! The pager is a small process forked by the shim. **A process must never see zeros instead of its
+//! memory contents, even if the pager dies.** The pager therefore shares the shim's file descriptor
+//! table: the userfaultfds stay open as long as the shim lives, so a faulting thread blocks, if
+//! necessary until it is killed. If the shim dies, the container is killed too. The pager exits
+//! when all memory is filled or all processes have exited.
 //!
-//! In a post-copy migration, the node agent fetches the pages that the store lacks ([`supply`]). While no
-//! agent is connected, threads that need those pages block.
+//! In a post-copy migration, the node agent fetches the pages that the store lacks ([`supply`]).
+//! While no agent is connected, threads that need those pages block.
 //!
-//! Known limitation: one race can't be detected. A thread in `mremap` is preempted after releasing the
-//! address space lock but before queuing its userfaultfd event. Meanwhile another thread forks, or remaps
-//! other memory to the same addresses and away again. The kernel then reports the second event before the
-//! first.
+//! Known limitation: one race can't be detected. A thread in `mremap` is preempted after releasing
+//! the address space lock but before queuing its userfaultfd event. Meanwhile another thread forks,
+//! or remaps other memory to the same addresses and away again. The kernel then reports the second
+//! event before the first.
 //!
-//! The kernel also sends no event for guard pages (`MADV_GUARD_INSTALL`). A page that becomes a guard page
-//! before it is filled stays one. If the guard is also removed before the fill, the page gets its old content
-//! where the application expects zeros.
+//! The kernel also sends no event for guard pages (`MADV_GUARD_INSTALL`). A page that becomes a
+//! guard page before it is filled stays one. If the guard is also removed before the fill, the page
+//! gets its old content where the application expects zeros.
 
 mod absent;
 mod attach;
@@ -38,7 +39,6 @@ mod serve;
 mod space;
 pub mod supply;
 
-use dray_process::threads::map_in_parallel;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
@@ -47,34 +47,36 @@ use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
+use absent::AbsentPages;
+pub use attach::AttachError;
+use attach::{Attached, RestoredProcess};
+use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
+use dray_linux::process::{has_exited, pidfd};
+use dray_process::error::chain;
+use dray_process::threads::map_in_parallel;
+pub use error::ServeError;
+use fetch::Fetcher;
+use rustix::net::{
+    AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair,
+};
 use rustix::process::{Resource, Rlimit, WaitId, WaitIdOptions, getrlimit, setrlimit, waitid};
 use serde::{Deserialize, Serialize};
+use serve::{FaultServer, PagerStats};
 use thiserror::Error;
 
 use crate::dirty::process::container_pid;
 use crate::pages::{ProcessPages, SealedStore, UnsealError};
-use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
-use dray_linux::process::{has_exited, pidfd};
-use dray_process::error::chain;
-
-use absent::AbsentPages;
-pub use attach::AttachError;
-use attach::{Attached, RestoredProcess};
-pub use error::ServeError;
-use fetch::Fetcher;
-use serve::{FaultServer, PagerStats};
 
 /// Maximum size of an encoded [`PagerReport`].
 const REPORT_BYTES_MAX: usize = 4096;
 
-/// Number of file descriptors that the pager (userfaultfd handler) leaves free for the container's shim,
-/// whose descriptor table it shares. The shim needs them to accept node agent connections, without which
-/// missing pages would never arrive.
+/// Number of file descriptors that the pager (userfaultfd handler) leaves free for the container's
+/// shim, whose descriptor table it shares. The shim needs them to accept node agent connections,
+/// without which missing pages would never arrive.
 const SHIM_RESERVED_FDS: u64 = 64;
 
-/// A handle to a running pager, held by the process that started it. The pager is the process that fills a
-/// restored container's memory through userfaultfd.
+/// A handle to a running pager, held by the process that started it. The pager is the process that
+/// fills a restored container's memory through userfaultfd.
 #[derive(Debug)]
 pub struct Pager {
     process: OwnedFd,
@@ -82,15 +84,16 @@ pub struct Pager {
     finished: bool,
 }
 
-/// A status report from the pager (the process that fills a restored container's memory) to the container's
-/// shim.
+/// A status report from the pager (the process that fills a restored container's memory) to the
+/// container's shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "report", rename_all = "kebab-case")]
 pub enum PagerReport {
-    /// The pager (userfaultfd handler) is handling the page faults of all restored processes, so the
-    /// container may run.
+    /// The pager (userfaultfd handler) is handling the page faults of all restored processes, so
+    /// the container may run.
     Ready,
-    /// All of the restored container's memory is filled, and the pager (userfaultfd handler) has exited.
+    /// All of the restored container's memory is filled, and the pager (userfaultfd handler) has
+    /// exited.
     Filled {
         /// Number of memory pages copied into the restored processes.
         pages: u64,
@@ -99,8 +102,8 @@ pub enum PagerReport {
         /// Milliseconds from the `Ready` report until all memory was filled.
         ms: u64,
     },
-    /// The pager (userfaultfd handler) has failed and exited. The container must not start or continue
-    /// running.
+    /// The pager (userfaultfd handler) has failed and exited. The container must not start or
+    /// continue running.
     Failed { message: String },
 }
 
@@ -123,18 +126,20 @@ enum PagerError {
 }
 
 impl Pager {
-    /// Starts a pager (userfaultfd handler process) for a restored container that hasn't run yet. `pids` are
-    /// host PIDs, and may include processes that have no pages in `store`. The caller must be
-    /// single-threaded.
+    /// Starts a pager (userfaultfd handler process) for a restored container that hasn't run yet.
+    /// `pids` are host PIDs, and may include processes that have no pages in `store`. The caller
+    /// must be single-threaded.
     ///
     /// # Errors
-    /// Fails only if the pager process can't be created. All later failures arrive as a [`PagerReport`].
+    /// Fails only if the pager process can't be created. All later failures arrive as a
+    /// [`PagerReport`].
     pub fn start(store: SealedStore, pids: Vec<i32>) -> Result<Self, PagerStartError> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let (reports, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)
             .map_err(|errno| PagerStartError(errno.into()))?;
         // The pager shares the descriptor table, so it must touch only descriptors that it owns.
-        let options = CloneOptions { flags: libc::CLONE_FILES.cast_unsigned().into(), cgroup: None };
+        let options =
+            CloneOptions { flags: libc::CLONE_FILES.cast_unsigned().into(), cgroup: None };
         match clone3(&options).map_err(PagerStartError)? {
             Forked::Child => {
                 // The child must not return, because the stack frames above belong to the parent.
@@ -150,9 +155,9 @@ impl Pager {
         }
     }
 
-    /// Passes the pager (userfaultfd handler) a connection to the node agent, which fetches missing pages
-    /// from the source node. Replaces any previous connection. Must be called by the process that started the
-    /// pager.
+    /// Passes the pager (userfaultfd handler) a connection to the node agent, which fetches missing
+    /// pages from the source node. Replaces any previous connection. Must be called by the process
+    /// that started the pager.
     ///
     /// # Errors
     /// Fails if the pager has exited.
@@ -162,14 +167,15 @@ impl Pager {
         Ok(())
     }
 
-    /// Returns the descriptors to poll. When one is readable, [`Pager::report`] may return a report.
+    /// Returns the descriptors to poll. When one is readable, [`Pager::report`] may return a
+    /// report.
     #[must_use]
     pub fn descriptors(&self) -> [BorrowedFd<'_>; 2] {
         [self.reports.as_fd(), self.process.as_fd()]
     }
 
-    /// Returns the next status report from the pager (userfaultfd handler) without blocking. `Filled` or
-    /// `Failed` is the last one.
+    /// Returns the next status report from the pager (userfaultfd handler) without blocking.
+    /// `Filled` or `Failed` is the last one.
     pub fn report(&mut self) -> Option<PagerReport> {
         if self.finished {
             return None;
@@ -179,7 +185,8 @@ impl Pager {
         let report = match self.receive() {
             None if !ended => return None,
             None => PagerReport::Failed {
-                message: "the pager, which loads the restored container's memory, was killed".to_owned(),
+                message: "the pager, which loads the restored container's memory, was killed"
+                    .to_owned(),
             },
             Some(report) => report,
         };
@@ -203,13 +210,13 @@ fn run_pager(store: SealedStore, pids: &[i32], reports: &OwnedFd) {
     // The name only serves `ps` and similar tools, so failure is harmless.
     let _named = nix::sys::prctl::set_name(c"dray-pager");
     reserve_shim_descriptors();
-    let report =
-        fill(store, pids, reports).unwrap_or_else(|error| PagerReport::Failed { message: chain(&error) });
+    let report = fill(store, pids, reports)
+        .unwrap_or_else(|error| PagerReport::Failed { message: chain(&error) });
     send_report(reports, &report);
 }
 
-/// Lowers the `RLIMIT_NOFILE` of the pager (userfaultfd handler) to reserve file descriptors for the
-/// container's shim. The two processes share a descriptor table, but not the limit.
+/// Lowers the `RLIMIT_NOFILE` of the pager (userfaultfd handler) to reserve file descriptors for
+/// the container's shim. The two processes share a descriptor table, but not the limit.
 fn reserve_shim_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     let current = limit.current.map(|all| all - SHIM_RESERVED_FDS.min(all / 2));
@@ -218,8 +225,8 @@ fn reserve_shim_descriptors() {
 }
 
 fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<PagerReport, PagerError> {
-    // Drop the server only once no page is missing: closing its userfaultfds would turn missing pages into
-    // zeros.
+    // Drop the server only once no page is missing: closing its userfaultfds would turn missing
+    // pages into zeros.
     let mut server = ManuallyDrop::new(attach(store, pids, reports)?);
     send_report(reports, &PagerReport::Ready);
     let begun = Instant::now();
@@ -230,12 +237,20 @@ fn fill(store: SealedStore, pids: &[i32], reports: &OwnedFd) -> Result<PagerRepo
 }
 
 /// Takes over the page faults of all restored processes, before any of them runs.
-fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<FaultServer<'a>, PagerError> {
+fn attach<'a>(
+    store: SealedStore,
+    pids: &[i32],
+    shim: &'a OwnedFd,
+) -> Result<FaultServer<'a>, PagerError> {
     let mut store = store.unseal()?;
-    let device =
-        File::options().read(true).write(true).open("/dev/userfaultfd").map_err(PagerError::Device)?;
+    let device = File::options()
+        .read(true)
+        .write(true)
+        .open("/dev/userfaultfd")
+        .map_err(PagerError::Device)?;
     let number = |pid: i32| container_pid(pid).ok().flatten();
-    let processes: BTreeMap<u32, i32> = pids.iter().filter_map(|pid| Some((number(*pid)?, *pid))).collect();
+    let processes: BTreeMap<u32, i32> =
+        pids.iter().filter_map(|pid| Some((number(*pid)?, *pid))).collect();
     let mut fetcher = Fetcher::new(AbsentPages::of(&store.processes), shim);
     let attached = map_in_parallel(std::mem::take(&mut store.processes), |(number, stored)| {
         let pid = *processes.get(&number).ok_or(AttachError::Missing { process: number })?;
@@ -252,8 +267,10 @@ fn attach<'a>(store: SealedStore, pids: &[i32], shim: &'a OwnedFd) -> Result<Fau
         process.fill_eager(attached, stored, &store)
     });
     filled.into_iter().collect::<Result<(), _>>()?;
-    let spaces =
-        attached.into_iter().map(|(_, attached, stored)| attached.into_space(stored.pages)).collect();
+    let spaces = attached
+        .into_iter()
+        .map(|(_, attached, stored)| attached.into_space(stored.pages))
+        .collect();
     let processes = pids.iter().filter_map(|pid| pidfd(*pid).ok()).collect();
     Ok(FaultServer::new(store, fetcher, spaces, processes))
 }
@@ -262,7 +279,8 @@ fn send_report(reports: &OwnedFd, report: &PagerReport) {
     let mut bytes = serde_json::to_vec(report).unwrap_or_default();
     if bytes.len() > REPORT_BYTES_MAX {
         let message =
-            "failed to load the restored container's memory (error message too long to report)".to_owned();
+            "failed to load the restored container's memory (error message too long to report)"
+                .to_owned();
         bytes = serde_json::to_vec(&PagerReport::Failed { message }).unwrap_or_default();
     }
     // If the send fails, the shim is gone and so is the container.

@@ -1,19 +1,20 @@
-//! The page store on a migration's target node, which holds the memory pages received from the source node
-//! until the pager (userfaultfd handler) copies them into the restored processes.
+//! The page store on a migration's target node, which holds the memory pages received from the
+//! source node until the pager (userfaultfd handler) copies them into the restored processes.
 //!
 //! ```text
 //! write, drop_pages, remove_process ─► ... ─► set_excluded, mark_missing ─► seal ─► shim ─► pager
 //! ```
 //!
-//! A resent page replaces the earlier copy and freed slots (byte ranges of the store) are reused, so the
-//! store never exceeds its peak content size. Pages are kept in memory up to a limit, and spill to an
-//! unlinked file beyond it. The index takes at most 64 bytes per contiguous range of pages.
+//! A resent page replaces the earlier copy and freed slots (byte ranges of the store) are reused,
+//! so the store never exceeds its peak content size. Pages are kept in memory up to a limit, and
+//! spill to an unlinked file beyond it. The index takes at most 64 bytes per contiguous range of
+//! pages.
 //!
-//! In a post-copy migration, pages may be *missing*: they have slots in the store, but their content arrives
-//! while the pager is already running.
+//! In a post-copy migration, pages may be *missing*: they have slots in the store, but their
+//! content arrives while the pager is already running.
 //!
-//! Pages are identified by container PID and address, or by the number of a memfd and their offset in it. The store
-//! doesn't interpret their content.
+//! Pages are identified by container PID and address, or by the number of a memfd and their offset
+//! in it. The store doesn't interpret their content.
 
 mod backing;
 mod extents;
@@ -25,16 +26,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use thiserror::Error;
-
-use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
-
 use backing::Backing;
 use dray_linux::error::{OsContext, OsError};
+use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
 pub use extents::{Extent, Extents};
 pub use memfd::{IncomingMemfd, MemfdKind, MemfdOrigin, ReceivedMemfd};
 pub use sealed::{ProcessPages, SealedStore, UnsealError, UnsealedStore};
 use slots::{Slot, SlotAllocator};
+use thiserror::Error;
 
 /// The end of the user address space (x86-64 with 4-level page tables).
 const ADDRESS_END: u64 = 1 << 47;
@@ -47,8 +46,8 @@ pub const MEMFDS_MAX: usize = 16;
 /// Maximum number of processes whose memory pages one page store can hold.
 const PROCESSES_MAX: usize = 1 << 16;
 
-/// Maximum number of address ranges excluded from the CRIU dump, summed over all processes. At this limit the
-/// page store's index takes 64 MiB.
+/// Maximum number of address ranges excluded from the CRIU dump, summed over all processes. At this
+/// limit the page store's index takes 64 MiB.
 const EXCLUDED_RANGES_MAX: usize = 4 << 20;
 
 /// Holds the received memory pages of one container's processes on the migration target.
@@ -73,7 +72,8 @@ struct StoredProcess {
     excluded: Ranges,
 }
 
-/// An error from a [`PageStore`] operation. After a failed write, the content of the affected pages is undefined.
+/// An error from a [`PageStore`] operation. After a failed write, the content of the affected pages
+/// is undefined.
 #[derive(Debug, Error)]
 pub enum PageStoreError {
     /// The memfd for the received pages, or the disk file that they spill to, couldn't be created.
@@ -81,7 +81,8 @@ pub enum PageStoreError {
     Create(#[from] OsError),
     /// The range isn't page-aligned, or lies outside the user address space.
     #[error(
-        "invalid page range of {bytes} bytes at {address:#x}: must be page-aligned and within the user address space"
+        "invalid page range of {bytes} bytes at {address:#x}: must be page-aligned and within the \
+         user address space"
     )]
     Address { address: u64, bytes: usize },
     #[error("failed to store the received memory pages")]
@@ -95,7 +96,8 @@ pub enum PageStoreError {
     /// A received page lies outside the address ranges that were excluded from the CRIU dump
     /// ([`PageStore::set_excluded`]).
     #[error(
-        "received memory pages for process {process} at {address:#x}, outside the memory excluded from the CRIU dump"
+        "received memory pages for process {process} at {address:#x}, outside the memory excluded \
+         from the CRIU dump"
     )]
     Stray {
         /// PID in the container.
@@ -106,8 +108,8 @@ pub enum PageStoreError {
 }
 
 impl PageStore {
-    /// Creates an empty page store that keeps up to `memory_bytes` of received pages in memory, and the rest
-    /// in an unlinked file in `spill_dir`.
+    /// Creates an empty page store that keeps up to `memory_bytes` of received pages in memory, and
+    /// the rest in an unlinked file in `spill_dir`.
     pub fn create(spill_dir: &Path, memory_bytes: u64) -> Result<Self, PageStoreError> {
         let backing = Backing::new(memory_bytes / PAGE_BYTES * PAGE_BYTES)
             .context("create the store for received memory pages")?;
@@ -139,7 +141,12 @@ impl PageStore {
     ///
     /// # Errors
     /// Fails if the range isn't page-aligned, or the store runs out of space.
-    pub fn write(&mut self, process: u32, address: u64, pages: &[u8]) -> Result<(), PageStoreError> {
+    pub fn write(
+        &mut self,
+        process: u32,
+        address: u64,
+        pages: &[u8],
+    ) -> Result<(), PageStoreError> {
         let span = pages_at(address, pages.len())?;
         if let Some(memfd) = self.memfds.get_mut(&process) {
             return memfd.write(span, pages).map_err(PageStoreError::Write);
@@ -166,8 +173,8 @@ impl PageStore {
         Ok(())
     }
 
-    /// Reserves space in the page store for pages of `process` whose content will be fetched after the
-    /// restore (post-copy).
+    /// Reserves space in the page store for pages of `process` whose content will be fetched after
+    /// the restore (post-copy).
     pub fn mark_missing(&mut self, process: u32, pages: &Ranges) -> Result<(), PageStoreError> {
         self.check_process_limit(process)?;
         self.drop_pages(process, pages)?;
@@ -205,17 +212,22 @@ impl PageStore {
         }
     }
 
-    /// Sets the address ranges of `process` that were excluded from the CRIU dump and are restored only from
-    /// this page store. Pages in these ranges that aren't stored are zero.
+    /// Sets the address ranges of `process` that were excluded from the CRIU dump and are restored
+    /// only from this page store. Pages in these ranges that aren't stored are zero.
     ///
     /// # Errors
     /// Fails if the total number of ranges exceeds the store's limit.
     pub fn set_excluded(&mut self, process: u32, excluded: Ranges) -> Result<(), PageStoreError> {
         self.check_process_limit(process)?;
         let stored = self.processes.entry(process).or_default();
-        self.excluded_count = self.excluded_count - stored.excluded.iter().len() + excluded.iter().len();
+        self.excluded_count =
+            self.excluded_count - stored.excluded.iter().len() + excluded.iter().len();
         stored.excluded = excluded;
-        if self.excluded_count <= EXCLUDED_RANGES_MAX { Ok(()) } else { Err(PageStoreError::Ranges) }
+        if self.excluded_count <= EXCLUDED_RANGES_MAX {
+            Ok(())
+        } else {
+            Err(PageStoreError::Ranges)
+        }
     }
 
     /// Returns the total size of the stored pages.
@@ -235,11 +247,12 @@ impl PageStore {
         self.processes.keys().copied()
     }
 
-    /// Finalizes the store of received pages, so that it can be passed to the pager (userfaultfd handler).
+    /// Finalizes the store of received pages, so that it can be passed to the pager (userfaultfd
+    /// handler).
     ///
     /// # Errors
-    /// Fails if a stored page lies outside the ranges set with [`PageStore::set_excluded`], or the index can't be
-    /// written.
+    /// Fails if a stored page lies outside the ranges set with [`PageStore::set_excluded`], or the
+    /// index can't be written.
     pub fn seal(self) -> Result<SealedStore, PageStoreError> {
         for (process, stored) in &self.processes {
             let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
@@ -262,8 +275,8 @@ fn pages_at(address: u64, bytes: usize) -> Result<Span, PageStoreError> {
     if whole { Ok(Span { start: address, end }) } else { Err(wrong()) }
 }
 
-/// Maps the pages of the address range `span` to `slots`, which are byte ranges of the page store with the
-/// same total size.
+/// Maps the pages of the address range `span` to `slots`, which are byte ranges of the page store
+/// with the same total size.
 fn assign_slots(span: Span, slots: Vec<Slot>) -> Vec<Extent> {
     let mut start = span.start;
     let lay = |slot: Slot| {
@@ -381,7 +394,9 @@ mod tests {
     fn rejects_unaligned_and_out_of_range_pages() {
         let mut store = PageStore::create(Path::new("/"), 1 << 20).unwrap();
         let page = page_of(1);
-        for (address, bytes) in [(1, 4096), (4096, 4095), (ADDRESS_END, 4096), (u64::MAX - 4095, 4096)] {
+        for (address, bytes) in
+            [(1, 4096), (4096, 4095), (ADDRESS_END, 4096), (u64::MAX - 4095, 4096)]
+        {
             let error = store.write(1, address, &page[..bytes]).unwrap_err();
             assert!(matches!(error, PageStoreError::Address { .. }), "{error}");
         }

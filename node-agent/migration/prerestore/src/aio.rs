@@ -1,7 +1,8 @@
-//! Contexts for asynchronous I/O (io_setup(2)). A context's ID is the address of its ring of events.
+//! Contexts for asynchronous I/O (io_setup(2)). A context's ID is the address of its ring of
+//! events.
 //!
-//! The freeze waits for all requests, so only their events remain. The kernel alone can advance a ring,
-//! so the copy submits requests that do nothing, and their events are overwritten.
+//! The freeze waits for all requests, so only their events remain. The kernel alone can advance a
+//! ring, so the copy submits requests that do nothing, and their events are overwritten.
 
 use std::os::unix::fs::FileExt as _;
 
@@ -33,8 +34,12 @@ pub(crate) struct AioContext {
 /// Fails if this kernel's rings are all larger: it gives each possible CPU eight slots.
 pub(crate) fn check_ring_size(bytes: u64) -> Result<()> {
     let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible")?;
-    let last_cpu = possible.trim().rsplit(['-', ',']).next().and_then(|number| number.parse::<u64>().ok());
-    require(last_cpu.is_some_and(|last| ((last + 1) * 8 + 3) * SLOT_BYTES <= bytes), Unsupported::Aio)
+    let last_cpu =
+        possible.trim().rsplit(['-', ',']).next().and_then(|number| number.parse::<u64>().ok());
+    require(
+        last_cpu.is_some_and(|last| ((last + 1) * 8 + 3) * SLOT_BYTES <= bytes),
+        Unsupported::Aio,
+    )
 }
 
 impl AioContext {
@@ -45,8 +50,8 @@ impl AioContext {
         let [index, slots, head] = header.map(u32::from_ne_bytes);
 
         let context = find(process, index)?;
-        let is_own =
-            context.get::<u64>("user_id")? == ring.start && context.get::<u64>("mmap_size")? == ring.bytes();
+        let is_own = context.get::<u64>("user_id")? == ring.start
+            && context.get::<u64>("mmap_size")? == ring.bytes();
         let tail: u32 = context.get("tail")?;
         require(is_own && ring.bytes() <= SCRATCH.bytes() && head <= tail, Unsupported::Aio)?;
 
@@ -62,7 +67,8 @@ impl AioContext {
         let Self { ring, requests, head, .. } = *self;
         mappings::validate([ring])?;
         let unread_bytes = self.unread.len() as u64;
-        let is_valid = ring.bytes() <= SCRATCH.bytes() && slot_address(ring, head) + unread_bytes <= ring.end;
+        let is_valid =
+            ring.bytes() <= SCRATCH.bytes() && slot_address(ring, head) + unread_bytes <= ring.end;
         require(is_valid, Error::Invalid("AIO context"))?;
         require(!script.is_truncated(), Unsupported::Size)?;
 
@@ -89,7 +95,8 @@ impl AioContext {
         const IOCB_CMD_POLL: u64 = 5;
 
         let iocb = [0, 0, IOCB_CMD_POLL, libc::POLLOUT.unsigned_abs().into(), 0, 0, 0, 0];
-        let list = Nested { words: vec![0], pointer: 0, pointee: iocb.map(u64::to_ne_bytes).concat() };
+        let list =
+            Nested { words: vec![0], pointer: 0, pointee: iocb.map(u64::to_ne_bytes).concat() };
         call!(script, io_submit(self.ring.start, 1, list)).returning(1);
     }
 }

@@ -29,7 +29,8 @@ pub(crate) struct Process {
     pub(crate) pid: i32,
     /// Zero stands for a process outside the container.
     pub(crate) parent: Id,
-    /// The thread whose exit sends the signal of `PR_SET_PDEATHSIG`. Without a signal, the main one will do.
+    /// The thread whose exit sends the signal of `PR_SET_PDEATHSIG`. Without a signal, the main one
+    /// will do.
     pub(crate) parent_thread: Id,
     pub(crate) session: Id,
     session_pid: i32,
@@ -58,7 +59,8 @@ impl SourceSpec {
     }
 
     pub(crate) fn inside(&self, id: u32) -> Result<u32> {
-        let extent = self.sandbox.ids.iter().find(|[_, outside, count]| id.wrapping_sub(*outside) < *count);
+        let extent =
+            self.sandbox.ids.iter().find(|[_, outside, count]| id.wrapping_sub(*outside) < *count);
         let [inside, outside, _] = extent.ok_or(Unsupported::HostId(id))?;
         Ok(id - outside + inside)
     }
@@ -71,8 +73,10 @@ impl Container {
 
     /// Returns the zombies that lead a session of living processes.
     pub(crate) fn zombie_leaders(&self, namespace: PidNamespace) -> Vec<Process> {
-        let leaderless =
-            self.0.values().filter(|process| process.session != 0 && !self.0.contains_key(&process.session));
+        let leaderless = self
+            .0
+            .values()
+            .filter(|process| process.session != 0 && !self.0.contains_key(&process.session));
         let pids: BTreeSet<_> = leaderless.map(|process| process.session_pid).collect();
         pids.into_iter()
             .filter_map(|pid| Process::read(pid, namespace).ok())
@@ -155,7 +159,8 @@ impl PidNamespace {
         self.translate(task.get("thread_pid")?)
     }
 
-    /// Returns the numbers of a `struct pid` on the host and in the container, or zeros for an outsider.
+    /// Returns the numbers of a `struct pid` on the host and in the container, or zeros for an
+    /// outsider.
     fn translate(self, address: u64) -> io::Result<(i32, Id)> {
         const UPID_BYTES: u64 = 16;
 

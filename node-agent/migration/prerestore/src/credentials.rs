@@ -1,7 +1,7 @@
 //! Users, groups and capabilities (credentials(7), capabilities(7)).
 //!
-//! A thread of the copy has all capabilities inside the container until its last batch. What it keeps
-//! then is limited by the target's own sandbox, whatever the source says.
+//! A thread of the copy has all capabilities inside the container until its last batch. What it
+//! keeps then is limited by the target's own sandbox, whatever the source says.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
@@ -66,7 +66,8 @@ impl Identity {
     }
 
     pub(crate) fn read(cred: &KernelStruct, spec: &SourceSpec) -> Result<Self> {
-        let Credentials { users, groups, supplementary_groups, .. } = Credentials::read(cred, spec)?;
+        let Credentials { users, groups, supplementary_groups, .. } =
+            Credentials::read(cred, spec)?;
         Ok(Self { user: users[1], group: groups[1], supplementary_groups })
     }
 
@@ -83,8 +84,10 @@ impl Credentials {
         let id = |member| spec.user(cred, member);
 
         let list = cred.follow("group_info", "group_info")?;
-        let list = read_kernel(list.address_of("gid")?, usize::from(list.get::<u16>("ngroups")?) * 4)?;
-        let supplementary = list.as_chunks().0.iter().map(|id| spec.inside(u32::from_ne_bytes(*id)));
+        let list =
+            read_kernel(list.address_of("gid")?, usize::from(list.get::<u16>("ngroups")?) * 4)?;
+        let supplementary =
+            list.as_chunks().0.iter().map(|id| spec.inside(u32::from_ne_bytes(*id)));
 
         Ok(Self {
             users: [id("uid")?, id("euid")?, id("suid")?, id("fsuid")?],
@@ -99,7 +102,11 @@ impl Credentials {
         })
     }
 
-    pub(crate) fn restore(&self, sandbox: &RestoreSecurityContext, script: &mut Script) -> Result<()> {
+    pub(crate) fn restore(
+        &self,
+        sandbox: &RestoreSecurityContext,
+        script: &mut Script,
+    ) -> Result<()> {
         let all = self.effective | self.permitted | self.inheritable | self.bounding | self.ambient;
         require(all & !sandbox.capabilities == 0, Error::Invalid("set of capabilities"))?;
 
@@ -162,7 +169,8 @@ fn set_capabilities(sets: [u64; 3], script: &mut Script) {
     const VERSION_3: u32 = 0x2008_0522;
 
     let sets = sets.map(u64::to_le_bytes);
-    let halves: Vec<_> = sets.iter().map(|set| &set[..4]).chain(sets.iter().map(|set| &set[4..])).collect();
+    let halves: Vec<_> =
+        sets.iter().map(|set| &set[..4]).chain(sets.iter().map(|set| &set[4..])).collect();
     call!(script, capset([VERSION_3, 0], &halves.concat()[..]));
 }
 
@@ -176,7 +184,8 @@ mod tests {
 
     #[test]
     fn source_cannot_add_a_capability() {
-        let sandbox = RestoreSecurityContext { capabilities: 0b01, ..RestoreSecurityContext::default() };
+        let sandbox =
+            RestoreSecurityContext { capabilities: 0b01, ..RestoreSecurityContext::default() };
         let is_accepted = |[effective, permitted, inheritable, bounding, ambient]: [u64; 5]| {
             let credentials = Credentials {
                 users: [0; 4],

@@ -45,7 +45,10 @@ pub enum Unsupported {
     NoTime,
     #[error("containers that share their processes")]
     SharedProcesses,
-    #[error("containers that are unconfined, or may use rseq, cgroups or an administrator's capabilities")]
+    #[error(
+        "containers that are unconfined, or may use rseq, cgroups or an administrator's \
+         capabilities"
+    )]
     Sandbox,
     #[error("terminals")]
     Terminal,
@@ -62,7 +65,8 @@ pub enum Unsupported {
     #[error("AIO contexts that are large, inherited, busy, or too small for the target")]
     Aio,
     #[error(
-        "inotify with unread events, with thousands of watches, for reads, or on files that can't be found"
+        "inotify with unread events, with thousands of watches, for reads, or on files that can't \
+         be found"
     )]
     Inotify,
     #[error("a target whose clock runs slow")]

@@ -45,7 +45,8 @@ use crate::{INIT, Id, Inode};
 const STREAM_FDS: [i32; 3] = [3, 1, 2];
 
 /// The flags that only open(2) sets, and those that `F_SETFL` sets.
-const OPEN_FLAGS: i32 = libc::O_ACCMODE | libc::O_PATH | libc::O_SYNC | libc::O_DIRECTORY | libc::O_NOFOLLOW;
+const OPEN_FLAGS: i32 =
+    libc::O_ACCMODE | libc::O_PATH | libc::O_SYNC | libc::O_DIRECTORY | libc::O_NOFOLLOW;
 const STATUS_FLAGS: i32 = libc::O_APPEND | libc::O_DIRECT | libc::O_NOATIME | libc::O_NONBLOCK;
 
 /// An index into [`Files::open`].
@@ -93,7 +94,8 @@ enum Object {
     Epoll(Epoll),
     Inet(Box<InetSocket>),
     Unix(Box<UnixSocket>),
-    /// The description that memfd_create(2) has returned. Any other writable one would prevent an exec.
+    /// The description that memfd_create(2) has returned. Any other writable one would prevent an
+    /// exec.
     Memfd(Inode),
 }
 
@@ -107,8 +109,8 @@ struct SignalRecipient {
     signal: i32,
 }
 
-/// The order in which files are created. A listener keeps other sockets from binding its port, and a
-/// connection needs its listener.
+/// The order in which files are created. A listener keeps other sockets from binding its port, and
+/// a connection needs its listener.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     First,
@@ -133,7 +135,8 @@ impl Files {
     }
 
     pub(crate) fn is_connected(&self, process: Id, fd: i32) -> bool {
-        let object = self.tables[&process].get(&fd).map(|descriptor| &self.open[descriptor.file].object);
+        let object =
+            self.tables[&process].get(&fd).map(|descriptor| &self.open[descriptor.file].object);
         matches!(object, Some(Object::Inet(socket)) if socket.stage() == Stage::Connections)
     }
 
@@ -150,7 +153,12 @@ impl Files {
     }
 
     /// Creates the files. Returns a script that activates them, once those of all containers exist.
-    pub(crate) fn restore(&self, shared: &SharedFds, now: Clocks, script: &mut Script) -> Result<Script> {
+    pub(crate) fn restore(
+        &self,
+        shared: &SharedFds,
+        now: Clocks,
+        script: &mut Script,
+    ) -> Result<Script> {
         let held = STREAM_FDS.iter().chain(shared.values()).copied();
         let mut tables = Tables::new(&self.tables, self.open.len(), held, script)?;
         tables.script.switch_to(INIT);
@@ -191,7 +199,8 @@ impl Files {
 
         for (inode, ids) in by_pipe {
             tables.visit(ids[0]);
-            let ends = self.pipes.get(&inode).ok_or(Error::Invalid("pipe"))?.create(streams, tables)?;
+            let ends =
+                self.pipes.get(&inode).ok_or(Error::Invalid("pipe"))?.create(streams, tables)?;
             for id in ids {
                 tables.visit(id);
                 let fd = ends.open(self.open[id].flags, tables);

@@ -1,4 +1,5 @@
-//! Pre-restore: builds a container's processes on a migration's target while the container still runs.
+//! Pre-restore: builds a container's processes on a migration's target while the container still
+//! runs.
 //!
 //! ```text
 //!            Source                              Target
@@ -9,17 +10,19 @@
 //! ```
 //!
 //! A container has two parts. Its *layout* is slow to build: processes, threads, mappings and their
-//! pages. The target's *copy* follows it in rounds. Its *state* is quick to build and changes all the
-//! time: open files, signals, credentials and registers. That is read once, during the freeze. So a
-//! round may see any mixture of moments, and only the last one has to be exact.
+//! pages. The target's *copy* follows it in rounds. Its *state* is quick to build and changes all
+//! the time: open files, signals, credentials and registers. That is read once, during the freeze.
+//! So a round may see any mixture of moments, and only the last one has to be exact.
 //!
-//! Each kind of object has a module, with a `read` for the source and a pure `restore` for the target:
+//! Each kind of object has a module, with a `read` for the source and a pure `restore` for the
+//! target:
 //!
 //! - **Reading** copies the kernel's own structs, and runs no code in the container. Whatever isn't
 //!   understood is [`Unsupported`], and left to CRIU.
-//! - **Restoring** appends system calls to a [`script::Script`], which the copy's threads run in batches.
-//!   They are inside the container's namespaces, so that a hostile source can name nothing outside.
-//!   They run no instruction of the task, and die with their tracer until they are complete and frozen.
+//! - **Restoring** appends system calls to a [`script::Script`], which the copy's threads run in
+//!   batches. They are inside the container's namespaces, so that a hostile source can name nothing
+//!   outside. They run no instruction of the task, and die with their tracer until they are
+//!   complete and frozen.
 
 #![forbid(unsafe_code)]
 
@@ -58,7 +61,8 @@ pub use target::{BlankInit, Target, dry_run};
 pub use update::Update;
 pub use vdso::vdso_image;
 
-/// The ID of a process or thread inside its container. IDs on the host are `i32`s named `pid` or `tid`.
+/// The ID of a process or thread inside its container. IDs on the host are `i32`s named `pid` or
+/// `tid`.
 type Id = u32;
 
 /// A container's number in its task. The main container has the lowest.

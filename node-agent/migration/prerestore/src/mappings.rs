@@ -1,7 +1,7 @@
 //! Memory mappings (mmap(2)).
 //!
-//! Most are part of the layout. A *late* one has a file that is complete only in the freeze, such as one
-//! in a volume. It is part of the state, together with its private pages.
+//! Most are part of the layout. A *late* one has a file that is complete only in the freeze, such
+//! as one in a volume. It is part of the state, together with its private pages.
 
 mod diff;
 
@@ -76,7 +76,8 @@ pub(crate) enum Backing {
     Deleted {
         inode: Inode,
     },
-    /// The kernel may zero these pages at any time, and so may a migration. getrandom(3) has its state there.
+    /// The kernel may zero these pages at any time, and so may a migration. getrandom(3) has its
+    /// state there.
     Droppable,
     SystemV {
         id: i32,
@@ -169,8 +170,12 @@ impl Listing {
         if let Backing::File(file) = &backing
             && !file.is_in_image
         {
-            let is_stale =
-                is_overwritten(&vma, file.path(), &resolver.spec.container, &resolver.spec.upper_dir)?;
+            let is_stale = is_overwritten(
+                &vma,
+                file.path(),
+                &resolver.spec.container,
+                &resolver.spec.upper_dir,
+            )?;
             require(!is_stale, unsupported())?;
         }
 
@@ -184,7 +189,8 @@ impl Listing {
             advice &= !MAY_HAVE_GUARDS;
         }
         if advice != 0 {
-            let known = SET_BY_MADVISE.iter().fold(LOCKED | LOCKED_ON_FAULT, |all, (flag, _)| all | flag);
+            let known =
+                SET_BY_MADVISE.iter().fold(LOCKED | LOCKED_ON_FAULT, |all, (flag, _)| all | flag);
             require(advice & !known == 0, unsupported())?;
             self.advice.push((span, advice | vma.flags & PROTECTION));
         }
@@ -266,8 +272,12 @@ impl Change {
     pub(crate) fn apply(&self, shared: &SharedFds, script: &mut Script) -> Result<()> {
         match self {
             Self::Unmap(span) => call!(script, munmap(span.start, span.bytes())),
-            Self::Protect(span, protection) => call!(script, mprotect(span.start, span.bytes(), *protection)),
-            Self::Grow(span, end) => call!(script, mremap(span.start, span.bytes(), end - span.start, 0)),
+            Self::Protect(span, protection) => {
+                call!(script, mprotect(span.start, span.bytes(), *protection))
+            }
+            Self::Grow(span, end) => {
+                call!(script, mremap(span.start, span.bytes(), end - span.start, 0))
+            }
             Self::Map(mapping) => return mapping.map(shared, script),
             Self::MoveVdso { from, to } => return move_vdso(from, to, script),
         };
@@ -277,7 +287,10 @@ impl Change {
 
 /// The old and the new place may overlap, so the parts take a detour.
 fn move_vdso(from: &[Span], to: &[Span], script: &mut Script) -> Result<()> {
-    require(from.iter().map(|part| part.bytes()).eq(to.iter().map(|part| part.bytes())), Unsupported::Vdso)?;
+    require(
+        from.iter().map(|part| part.bytes()).eq(to.iter().map(|part| part.bytes())),
+        Unsupported::Vdso,
+    )?;
 
     let mut parked = Vec::new();
     for part in from {
@@ -300,7 +313,8 @@ impl LateMemory {
     pub(crate) fn read(pid: i32, listing: &Listing, present: &Ranges) -> Result<Self> {
         const BYTES_MAX: u64 = 32 << 20;
 
-        let wanted: Ranges = listing.late.iter().flat_map(|mapping| present.within(mapping.span)).collect();
+        let wanted: Ranges =
+            listing.late.iter().flat_map(|mapping| present.within(mapping.span)).collect();
         require(wanted.bytes() <= BYTES_MAX, Unsupported::Size)?;
 
         let mut pages = Vec::new();
@@ -341,7 +355,10 @@ impl LateMemory {
                 call!(script, madvise(span.start, span.bytes(), advice));
             }
             if flags & LOCKED != 0 {
-                call!(script, mlock2(span.start, span.bytes(), u32::from(flags & LOCKED_ON_FAULT != 0)));
+                call!(
+                    script,
+                    mlock2(span.start, span.bytes(), u32::from(flags & LOCKED_ON_FAULT != 0))
+                );
                 if flags & PROTECTION == 0 {
                     // The pages are locked, but can't be faulted in.
                     script.tolerating(libc::ENOMEM);
@@ -362,7 +379,10 @@ pub(crate) fn validate(spans: impl IntoIterator<Item = Span>) -> Result<()> {
     let mut free_from = 0;
     for span @ Span { start, end } in spans {
         let is_valid = free_from <= start && is_for_task(span);
-        require(is_valid && (start | end).is_multiple_of(PAGE_BYTES), Error::Invalid("range of addresses"))?;
+        require(
+            is_valid && (start | end).is_multiple_of(PAGE_BYTES),
+            Error::Invalid("range of addresses"),
+        )?;
         free_from = end;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! What a container may have changed in its namespaces. The target sets up the rest as for a new one.
+//! What a container may have changed in its namespaces. The target sets up the rest as for a new
+//! one.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
@@ -32,11 +33,14 @@ impl Namespaces {
         ensure_in_place(init, mounts)?;
 
         let names = init.task().follow("nsproxy", "nsproxy")?.follow("uts_ns", "uts_namespace")?;
-        let hostname = CStr::from_bytes_until_nul(names.bytes("name.nodename")?).map_err(io::Error::other)?;
+        let hostname =
+            CStr::from_bytes_until_nul(names.bytes("name.nodename")?).map_err(io::Error::other)?;
 
         let (dev, others) = DevLinks::read(init.pid)?;
         let is_mounted = |path: &PathBuf| {
-            mounts.iter().any(|mount| mount.starts_with(path)) || path == "/dev/pts" || path == "/dev/mqueue"
+            mounts.iter().any(|mount| mount.starts_with(path))
+                || path == "/dev/pts"
+                || path == "/dev/mqueue"
         };
         match others.into_iter().find(|path| !is_mounted(path)) {
             Some(path) => Err(Unsupported::File(path).into()),
@@ -71,7 +75,10 @@ impl DevLinks {
             let kind = entry.file_type()?;
             if kind.is_symlink() {
                 let target = fs::read_link(entry.path())?.into_os_string();
-                links.insert(CString::new(entry.file_name().into_vec())?, CString::new(target.into_vec())?);
+                links.insert(
+                    CString::new(entry.file_name().into_vec())?,
+                    CString::new(target.into_vec())?,
+                );
             } else if !kind.is_char_device() && !kind.is_socket() {
                 others.push(Path::new("/dev").join(entry.file_name()));
             }

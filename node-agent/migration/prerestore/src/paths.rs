@@ -85,7 +85,11 @@ impl Resolver {
     }
 
     /// Links with the same `key`, the kernel's mount and dentry, are followed once.
-    pub(crate) fn resolve(&self, key: [u64; 2], link: impl FnOnce() -> PathBuf) -> io::Result<Linked> {
+    pub(crate) fn resolve(
+        &self,
+        key: [u64; 2],
+        link: impl FnOnce() -> PathBuf,
+    ) -> io::Result<Linked> {
         let mut known = self.known();
         if let Some(linked) = known.get(&key) {
             return Ok(linked.clone());
@@ -109,7 +113,8 @@ impl Resolver {
 
     /// Returns the files that have been found, and that the target gets from the source.
     pub(crate) fn transferred_files(&self) -> Vec<Arc<NamedFile>> {
-        let files = self.known().values().flat_map(|linked| linked.clone().named()).collect::<Vec<_>>();
+        let files =
+            self.known().values().flat_map(|linked| linked.clone().named()).collect::<Vec<_>>();
         files.into_iter().filter(|file| !file.is_in_image).collect()
     }
 
@@ -203,9 +208,14 @@ impl NamedFile {
         require(is_allowed(self.path()), Error::Invalid("path"))?;
 
         // A FIFO in the file's place must not block the copy.
-        let flags = if flags & libc::O_PATH == 0 { flags | libc::O_NONBLOCK | libc::O_NOCTTY } else { flags };
+        let flags = if flags & libc::O_PATH == 0 {
+            flags | libc::O_NONBLOCK | libc::O_NOCTTY
+        } else {
+            flags
+        };
         let open_how = [flags.unsigned_abs().into(), 0, libc::RESOLVE_NO_SYMLINKS];
-        call!(script, openat2(libc::AT_FDCWD, &*self.path, open_how, size_of_val(&open_how))).returning(fd);
+        call!(script, openat2(libc::AT_FDCWD, &*self.path, open_how, size_of_val(&open_how)))
+            .returning(fd);
         Ok(())
     }
 }
@@ -230,14 +240,17 @@ pub(crate) fn expect_socket(tid: i32, path: &CStr) -> Result<()> {
 
     // The directory must exist, since `/proc/self` leads nowhere for the agent.
     let path = Path::new(OsStr::from_bytes(path.to_bytes()));
-    let (true, Some(dir), Some(name)) = (path.is_absolute(), path.parent(), path.file_name()) else {
+    let (true, Some(dir), Some(name)) = (path.is_absolute(), path.parent(), path.file_name())
+    else {
         return Err(Error::Invalid("socket path"));
     };
     let dir = openat2(root, dir, flags - OFlags::NOFOLLOW, Mode::empty(), resolve)?;
 
     match openat2(dir, name, flags, Mode::empty(), resolve).and_then(fstat) {
         Err(rustix::io::Errno::NOENT) => Ok(()),
-        found => require(found?.st_mode & libc::S_IFMT == libc::S_IFSOCK, Error::Invalid("socket path")),
+        found => {
+            require(found?.st_mode & libc::S_IFMT == libc::S_IFSOCK, Error::Invalid("socket path"))
+        }
     }
 }
 
@@ -251,7 +264,8 @@ pub(crate) fn is_allowed(path: &Path) -> bool {
 }
 
 fn can_reopen(file: &Metadata) -> bool {
-    let is_stateless = libc::major(file.rdev()) == 1 && STATELESS_DEVICES.contains(&libc::minor(file.rdev()));
+    let is_stateless =
+        libc::major(file.rdev()) == 1 && STATELESS_DEVICES.contains(&libc::minor(file.rdev()));
     file.is_file() || file.is_dir() || (file.file_type().is_char_device() && is_stateless)
 }
 
@@ -268,7 +282,8 @@ impl UnnamedFile {
         Unsupported::File(self.path())
     }
 
-    /// Nothing keeps the file open, or it would stay in the task's memory after the task has closed it.
+    /// Nothing keeps the file open, or it would stay in the task's memory after the task has closed
+    /// it.
     pub(crate) fn open(&self) -> io::Result<fs::File> {
         dray_memory::dirty::open_unnamed(&self.link, self.inode())
     }

@@ -32,7 +32,8 @@ const LANDMARKS: [&str; 11] = [
 ];
 
 /// The bits of `membarrier_state`, and the commands that register for them (membarrier(2)).
-const BARRIERS: [(u32, u32); 4] = [(1 << 0, 1 << 4), (1 << 2, 1 << 2), (1 << 4, 1 << 6), (1 << 6, 1 << 8)];
+const BARRIERS: [(u32, u32); 4] =
+    [(1 << 0, 1 << 4), (1 << 2, 1 << 2), (1 << 4, 1 << 6), (1 << 6, 1 << 8)];
 
 /// `MMF_DISABLE_THP`, and the default of `coredump_filter` (core(5)).
 const HUGE_PAGES_DISABLED: u64 = 1 << 24;
@@ -86,14 +87,19 @@ impl Settings {
         let shared = &process.shared;
         require(shared.get::<u32>("flags")? & STOPPED_OR_EXITING == 0, Unsupported::Unsettled)?;
         require(!shared.is_set("tty")?, Unsupported::Terminal)?;
-        require(process.task().get::<i32>("exit_signal")? == libc::SIGCHLD, Unsupported::CloneFlags)?;
+        require(
+            process.task().get::<i32>("exit_signal")? == libc::SIGCHLD,
+            Unsupported::CloneFlags,
+        )?;
 
         let fs = process.task().follow("fs", "fs_struct")?;
         let limits = words(shared.bytes("rlim")?);
         Ok(Self {
             program: Program::read(process, resolver)?,
             root: resolver
-                .resolve([fs.get("root.mnt")?, fs.get("root.dentry")?], || process.proc_path("root"))?
+                .resolve([fs.get("root.mnt")?, fs.get("root.dentry")?], || {
+                    process.proc_path("root")
+                })?
                 .named()?,
             working_dir: resolver
                 .resolve([fs.get("pwd.mnt")?, fs.get("pwd.dentry")?], || process.proc_path("cwd"))?
@@ -105,7 +111,10 @@ impl Settings {
             handlers: Handlers::read(process)?,
             timer: IntervalTimer::read(process)?,
             posix_timers: PosixTimers::read(process)?,
-            pending: Pending::read(&process.task().follow("signal", "signal_struct")?, "shared_pending")?,
+            pending: Pending::read(
+                &process.task().follow("signal", "signal_struct")?,
+                "shared_pending",
+            )?,
         })
     }
 
@@ -125,8 +134,14 @@ impl Settings {
         Ok(())
     }
 
-    /// The second part, after which no file can be opened. No limit exceeds those that the process `has`.
-    pub(crate) fn restore_after_files(&self, has: &Limits, now: Clocks, script: &mut Script) -> Result<()> {
+    /// The second part, after which no file can be opened. No limit exceeds those that the process
+    /// `has`.
+    pub(crate) fn restore_after_files(
+        &self,
+        has: &Limits,
+        now: Clocks,
+        script: &mut Script,
+    ) -> Result<()> {
         if &*self.root.path != c"/" {
             call!(script, chroot(&*self.root.path));
         }
@@ -172,7 +187,9 @@ impl Program {
         let flags: u64 = mm.get("flags")?;
         Ok(Self {
             executable: resolver
-                .resolve([file.get("f_path.mnt")?, file.get("f_path.dentry")?], || process.proc_path("exe"))?
+                .resolve([file.get("f_path.mnt")?, file.get("f_path.dentry")?], || {
+                    process.proc_path("exe")
+                })?
                 .named()?,
             landmarks,
             auxiliary_vector: auxiliary_vector(&mm)?,
@@ -232,11 +249,14 @@ impl Zombie {
         require(task.get::<i32>("exit_signal")? == libc::SIGCHLD, Unsupported::CloneFlags)?;
 
         let has_group_code = process.shared.get::<u32>("flags")? & SIGNAL_GROUP_EXIT != 0;
-        let status =
-            if has_group_code { process.shared.get("group_exit_code")? } else { task.get("exit_code")? };
+        let status = if has_group_code {
+            process.shared.get("group_exit_code")?
+        } else {
+            task.get("exit_code")?
+        };
         let signal = libc::WTERMSIG(status);
-        let is_quiet =
-            [0, libc::SIGHUP, libc::SIGINT, libc::SIGKILL, libc::SIGPIPE, libc::SIGTERM].contains(&signal);
+        let is_quiet = [0, libc::SIGHUP, libc::SIGINT, libc::SIGKILL, libc::SIGPIPE, libc::SIGTERM]
+            .contains(&signal);
         require(is_quiet, Unsupported::Signal(signal))?;
 
         Ok(Self {

@@ -1,4 +1,5 @@
-//! What the copy has to do, as data. Planning a script touches nothing; the target's tracer runs it.
+//! What the copy has to do, as data. Planning a script touches nothing; the target's tracer runs
+//! it.
 
 use std::ffi::{CStr, CString};
 use std::fmt;
@@ -9,7 +10,8 @@ use crate::budget::STEPS_MAX;
 use crate::x86_64::Registers;
 use crate::{INIT, Id};
 
-/// Free in every process until its files are restored, and so the result of each call that opens one.
+/// Free in every process until its files are restored, and so the result of each call that opens
+/// one.
 pub(crate) const SCRATCH_FD: i32 = 0;
 
 /// The most data that one call should carry. A TCP socket in repair mode takes little more.
@@ -40,8 +42,8 @@ pub(crate) enum Step {
     Spawned(Id),
     /// The preceding calls end the thread.
     Exited,
-    /// The thread's calls since the last other step run beside those of other processes. A series of
-    /// these must begin and end with a `Barrier`, and name each process once.
+    /// The thread's calls since the last other step run beside those of other processes. A series
+    /// of these must begin and end with a `Barrier`, and name each process once.
     InBackground,
     /// Waits for all earlier calls.
     Barrier,

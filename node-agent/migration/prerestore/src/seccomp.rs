@@ -1,7 +1,7 @@
 //! The seccomp filters that a task has added to its sandbox's (seccomp(2)).
 //!
-//! A filter can only forbid more, so the target installs whatever it is told. None applies while the
-//! copy is traced.
+//! A filter can only forbid more, so the target installs whatever it is told. None applies while
+//! the copy is traced.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,8 @@ const INSTRUCTION_BYTES: usize = 8;
 /// The filters of a process, oldest first.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Filters {
-    /// A later `SECCOMP_FILTER_FLAG_TSYNC` works only if the threads share these, and have no mere copies.
+    /// A later `SECCOMP_FILTER_FLAG_TSYNC` works only if the threads share these, and have no mere
+    /// copies.
     shared: Vec<Filter>,
     per_thread: BTreeMap<Id, Vec<Filter>>,
 }
@@ -40,7 +41,8 @@ impl Filters {
 
         let mut shared = chains[0].1.clone();
         for (_, chain) in &chains {
-            shared.truncate(shared.iter().zip(chain).take_while(|(one, other)| one == other).count());
+            shared
+                .truncate(shared.iter().zip(chain).take_while(|(one, other)| one == other).count());
         }
 
         let per_thread =
@@ -68,8 +70,10 @@ impl Filter {
         require(!filter.is_set("notif")? && !has_new_flag, Unsupported::Seccomp)?;
 
         let original = filter.follow("prog", "bpf_prog")?.follow("orig_prog", "sock_fprog_kern")?;
-        let program =
-            read_kernel(original.get("filter")?, original.get::<usize>("len")? * INSTRUCTION_BYTES)?;
+        let program = read_kernel(
+            original.get("filter")?,
+            original.get::<usize>("len")? * INSTRUCTION_BYTES,
+        )?;
         Ok(Self { program: program.into(), logs: filter.is_set("log")? })
     }
 

@@ -1,5 +1,5 @@
-//! Anonymous shared memory and memfds. Both become memfds, which the copy's init holds and fills, so
-//! that the container is charged for them.
+//! Anonymous shared memory and memfds. Both become memfds, which the copy's init holds and fills,
+//! so that the container is charged for them.
 
 use std::collections::BTreeMap;
 use std::ffi::CString;
@@ -55,7 +55,8 @@ impl SharedMemory {
             require(self.fds.insert(layout.inode, fd).is_none(), Error::Invalid("shared memory"))?;
 
             script.switch_to(INIT);
-            call!(script, memfd_create(&*layout.name, libc::MFD_ALLOW_SEALING)).returning(SCRATCH_FD);
+            call!(script, memfd_create(&*layout.name, libc::MFD_ALLOW_SEALING))
+                .returning(SCRATCH_FD);
             script.keep_scratch_as(fd);
         }
 
@@ -73,7 +74,13 @@ impl SharedMemory {
         Ok(())
     }
 
-    pub(crate) fn write(&self, number: u32, offset: u64, bytes: &[u8], script: &mut Script) -> Result<()> {
+    pub(crate) fn write(
+        &self,
+        number: u32,
+        offset: u64,
+        bytes: &[u8],
+        script: &mut Script,
+    ) -> Result<()> {
         let fd = self.select(number, script)?;
         script.write_at(fd, offset, bytes);
         Ok(())
@@ -83,7 +90,12 @@ impl SharedMemory {
         let fd = self.select(number, script)?;
         call!(
             script,
-            fallocate(fd, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, pages.start, pages.bytes())
+            fallocate(
+                fd,
+                libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE,
+                pages.start,
+                pages.bytes()
+            )
         );
         Ok(())
     }

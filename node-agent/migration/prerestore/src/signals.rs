@@ -82,19 +82,29 @@ impl Pending {
             }
         }
 
-        require(unexplained == 0, Unsupported::Signal(unexplained.trailing_zeros().cast_signed() + 1))?;
+        require(
+            unexplained == 0,
+            Unsupported::Signal(unexplained.trailing_zeros().cast_signed() + 1),
+        )?;
         Ok(Self(signals))
     }
 
     /// Queues the signals for one `thread`, or for any. Only the recipient may name their senders.
-    pub(crate) fn restore(&self, process: Id, thread: Option<Id>, script: &mut Script) -> Result<()> {
+    pub(crate) fn restore(
+        &self,
+        process: Id,
+        thread: Option<Id>,
+        script: &mut Script,
+    ) -> Result<()> {
         for (signal, info) in &self.0 {
             require(can_wait(*signal), Error::Invalid("pending signal"))?;
 
             let mut info = info.to_vec();
             info.resize(SIGINFO_BYTES, 0);
             match thread {
-                Some(thread) => call!(script, rt_tgsigqueueinfo(process, thread, *signal, &info[..])),
+                Some(thread) => {
+                    call!(script, rt_tgsigqueueinfo(process, thread, *signal, &info[..]))
+                }
                 None => call!(script, rt_sigqueueinfo(process, *signal, &info[..])),
             };
         }

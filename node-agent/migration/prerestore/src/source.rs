@@ -29,7 +29,8 @@ pub trait Sink {
     fn update(&mut self, update: &Update) -> Result<()>;
     /// `owner` is what [`crate::Target::write`] takes.
     fn pages(&mut self, owner: u32, pages: PageBatch<'_>) -> Result<()>;
-    /// Returns how many more bytes of memory may be read before the next call. Zero ends the round early.
+    /// Returns how many more bytes of memory may be read before the next call. Zero ends the round
+    /// early.
     fn allowance(&mut self) -> u64;
 }
 
@@ -47,10 +48,15 @@ impl Source {
     /// Fails for most tasks that the freeze would find [`Unsupported`]. This has no effect on them.
     pub fn new(specs: BTreeMap<ContainerNumber, SourceSpec>) -> Result<Self> {
         let followers = specs.into_iter().map(|(number, spec)| Ok((number, Follower::new(spec)?)));
-        Ok(Self { containers: followers.collect::<Result<_>>()?, replaces_vdso: true, has_begun: false })
+        Ok(Self {
+            containers: followers.collect::<Result<_>>()?,
+            replaces_vdso: true,
+            has_begun: false,
+        })
     }
 
-    /// Saves work if the target has the same [`crate::vdso_image`]. Call this before the first round.
+    /// Saves work if the target has the same [`crate::vdso_image`]. Call this before the first
+    /// round.
     pub fn set_target_vdso(&mut self, image: &[u8]) {
         self.replaces_vdso = !crate::vdso_image().is_ok_and(|own| own == image);
     }
@@ -80,17 +86,27 @@ impl Source {
 
     /// Scans the frozen task. If it is thawed again, the rounds can go on.
     pub fn scan_frozen(&mut self) -> Result<FrozenScan> {
-        self.containers.values_mut().map(Follower::scan_frozen).collect::<Result<_>>().map(FrozenScan)
+        self.containers
+            .values_mut()
+            .map(Follower::scan_frozen)
+            .collect::<Result<_>>()
+            .map(FrozenScan)
     }
 
     /// Reads the state of the frozen task, whose network must be cut off.
     #[instrument(level = "debug", skip_all)]
-    pub fn describe(&self, FrozenScan(scans): &FrozenScan, threads: &[StoppedThreads]) -> Result<TaskState> {
+    pub fn describe(
+        &self,
+        FrozenScan(scans): &FrozenScan,
+        threads: &[StoppedThreads],
+    ) -> Result<TaskState> {
         let main = scans.first().ok_or(Unsupported::Unsettled)?;
         let mut describer = Describer::new(&main.container, self.replaces_vdso)?;
 
         let mut states = BTreeMap::new();
-        for ((&number, follower), (scan, threads)) in self.containers.iter().zip(scans.iter().zip(threads)) {
+        for ((&number, follower), (scan, threads)) in
+            self.containers.iter().zip(scans.iter().zip(threads))
+        {
             states.insert(number, describer.read(follower, scan, threads)?);
         }
         describer.finish()?;
@@ -107,7 +123,8 @@ impl Source {
         self.containers.values().map(Follower::memory_bytes).sum()
     }
 
-    /// Returns how long it takes to find the changes in shared memory, which the freeze must do too.
+    /// Returns how long it takes to find the changes in shared memory, which the freeze must do
+    /// too.
     pub fn compare_time(&self) -> Duration {
         self.containers.values().map(|one| one.shared.compare_time).sum()
     }

@@ -86,8 +86,8 @@ impl TaskState {
 }
 
 impl State {
-    /// Ends each connect(2) whose handshake has completed since the thread stopped. A repetition would
-    /// fail with `EISCONN`.
+    /// Ends each connect(2) whose handshake has completed since the thread stopped. A repetition
+    /// would fail with `EISCONN`.
     pub(crate) fn complete_connects(&mut self) {
         for (&id, process) in &mut self.processes {
             for (_, registers) in &mut process.threads {
@@ -131,7 +131,10 @@ impl State {
         let zombies: BTreeSet<_> = self.zombies.iter().map(|zombie| zombie.id).collect();
         let living = tree.keys().filter(|id| !zombies.contains(id) || !tree[id].threads.is_empty());
         require(self.processes.keys().eq(living), Error::Invalid("set of processes"))?;
-        require(self.files.processes().eq(self.processes.keys()), Error::Invalid("set of file tables"))?;
+        require(
+            self.files.processes().eq(self.processes.keys()),
+            Error::Invalid("set of file tables"),
+        )?;
         for (id, process) in &self.processes {
             let mut ids = process.threads.iter().map(|(thread, _)| thread.id);
             let is_same = ids.next() == Some(*id)
@@ -140,7 +143,9 @@ impl State {
             require(is_same, Error::Invalid("set of threads"))?;
         }
         let is_valid = |zombie: &Zombie| {
-            zombie.id != INIT && !self.processes.contains_key(&zombie.id) && zombie.node.has_parent_in(tree)
+            zombie.id != INIT
+                && !self.processes.contains_key(&zombie.id)
+                && zombie.node.has_parent_in(tree)
         };
         require(
             self.zombies.len() <= ZOMBIES_MAX && self.zombies.iter().all(is_valid),
@@ -170,7 +175,12 @@ impl State {
         }
     }
 
-    fn restore_memory(&self, shared: &SharedFds, baseline: &Baseline, script: &mut Script) -> Result<()> {
+    fn restore_memory(
+        &self,
+        shared: &SharedFds,
+        baseline: &Baseline,
+        script: &mut Script,
+    ) -> Result<()> {
         script.switch_to(INIT);
         for segment in &self.segments {
             segment.create(script)?;
@@ -185,7 +195,11 @@ impl State {
                 context.restore(script)?;
             }
             if let Some(replacement) = &baseline.vdso {
-                process.vdso.as_ref().ok_or(Error::Invalid("vDSO"))?.restore(replacement, script)?;
+                process
+                    .vdso
+                    .as_ref()
+                    .ok_or(Error::Invalid("vDSO"))?
+                    .restore(replacement, script)?;
             }
             process.settings.restore_before_files(script)?;
             script.push(Step::InBackground);

@@ -1,4 +1,5 @@
-//! Small System V shared memory segments (sysvipc(7)), such as the one that PostgreSQL uses as a lock.
+//! Small System V shared memory segments (sysvipc(7)), such as the one that PostgreSQL uses as a
+//! lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -29,21 +30,28 @@ pub(crate) struct Segment {
     bytes: ByteBuf,
 }
 
-/// The segments of a task that none of its containers has claimed yet: lines of `/proc/sysvipc/shm`, by ID.
+/// The segments of a task that none of its containers has claimed yet: lines of
+/// `/proc/sysvipc/shm`, by ID.
 pub(crate) struct Unclaimed(BTreeMap<i32, String>);
 
 impl Unclaimed {
     pub(crate) fn read(init: &Process) -> Result<Self> {
-        let namespace = init.task().follow("nsproxy", "nsproxy")?.follow("ipc_ns", "ipc_namespace")?;
+        let namespace =
+            init.task().follow("nsproxy", "nsproxy")?.follow("ipc_ns", "ipc_namespace")?;
         // Three structs, each of which starts with its number of objects.
         let tables = namespace.bytes("ids")?;
         let [has_semaphores, has_queues, has_segments] =
             [0, 1, 2].map(|table| tables[table * tables.len() / 3..][..4] != [0; 4]);
-        require(!has_semaphores && !has_queues && !namespace.is_set("mq_queues_count")?, Unsupported::Ipc)?;
+        require(
+            !has_semaphores && !has_queues && !namespace.is_set("mq_queues_count")?,
+            Unsupported::Ipc,
+        )?;
 
         let mut lines = BTreeMap::new();
         if has_segments {
-            for line in in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?.lines().skip(1)
+            for line in in_namespace_of(init.pid, || fs::read_to_string("/proc/sysvipc/shm"))?
+                .lines()
+                .skip(1)
             {
                 let id = line.split_ascii_whitespace().nth(1).and_then(|id| id.parse().ok());
                 lines.insert(id.ok_or(Unsupported::Ipc)?, line.to_owned());
@@ -53,7 +61,11 @@ impl Unclaimed {
     }
 
     /// Takes the segments of a container. `mappings` are the late mappings of all its processes.
-    pub(crate) fn claim(&mut self, mappings: &[(i32, &Mapping)], spec: &SourceSpec) -> Result<Vec<Segment>> {
+    pub(crate) fn claim(
+        &mut self,
+        mappings: &[(i32, &Mapping)],
+        spec: &SourceSpec,
+    ) -> Result<Vec<Segment>> {
         let mut ids = BTreeSet::new();
         for (_, mapping) in mappings {
             if let Backing::SystemV { id } = mapping.backing {
@@ -85,10 +97,15 @@ impl Segment {
         let id = id.parse().map_err(io::Error::other)?;
         let size: u64 = size.parse().map_err(io::Error::other)?;
 
-        let own: Vec<_> = mappings.iter().filter(|(_, one)| one.backing == Backing::SystemV { id }).collect();
-        let is_whole =
-            |one: &Mapping| one.offset == 0 && one.span.bytes() == size.next_multiple_of(PAGE_BYTES);
-        require(size <= SCRATCH.bytes() && own.iter().all(|(_, one)| is_whole(one)), Unsupported::Ipc)?;
+        let own: Vec<_> =
+            mappings.iter().filter(|(_, one)| one.backing == Backing::SystemV { id }).collect();
+        let is_whole = |one: &Mapping| {
+            one.offset == 0 && one.span.bytes() == size.next_multiple_of(PAGE_BYTES)
+        };
+        require(
+            size <= SCRATCH.bytes() && own.iter().all(|(_, one)| is_whole(one)),
+            Unsupported::Ipc,
+        )?;
         let (pid, mapping) = own.first().ok_or(Unsupported::Ipc)?;
 
         Ok(Self {
@@ -131,7 +148,10 @@ impl Segment {
     }
 }
 
-fn in_namespace_of<T: Send>(pid: i32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+fn in_namespace_of<T: Send>(
+    pid: i32,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
     let namespace = File::open(format!("/proc/{pid}/ns/ipc"))?;
     on_own_thread(|| {
         setns(namespace, CloneFlags::CLONE_NEWIPC)?;

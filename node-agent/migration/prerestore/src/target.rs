@@ -45,8 +45,8 @@ pub struct Target {
     selected: ContainerNumber,
 }
 
-/// A waiting process that has a container's namespaces, standard streams and seccomp filter, and all
-/// capabilities.
+/// A waiting process that has a container's namespaces, standard streams and seccomp filter, and
+/// all capabilities.
 pub struct BlankInit {
     pub pid: i32,
     pub sandbox: RestoreSecurityContext,
@@ -107,7 +107,8 @@ impl Target {
         self.container()?.write(owner, pages, bytes)
     }
 
-    /// Completes the copy, whose files and volumes must be in place. From then on, only freezers hold it.
+    /// Completes the copy, whose files and volumes must be in place. From then on, only freezers
+    /// hold it.
     #[instrument(level = "debug", skip_all)]
     pub fn complete(self, TaskState(states): &TaskState) -> Result<()> {
         require(states.keys().eq(self.containers.keys()), Error::Invalid("set of containers"))?;
@@ -152,7 +153,8 @@ impl ContainerCopy {
         tracer.run(&script)?;
 
         let replacement = if replaces_vdso { Some(Replacement::new(init, &vdso)?) } else { None };
-        let baseline = Baseline { sandbox, limits, dev: DevLinks::read(init)?.0, vdso: replacement };
+        let baseline =
+            Baseline { sandbox, limits, dev: DevLinks::read(init)?.0, vdso: replacement };
         Ok(Self { blank, tracer, model: Model::new(baseline, AddressSpace::blank(vdso)) })
     }
 
@@ -166,7 +168,10 @@ impl ContainerCopy {
 
         if let Update::Process(id, layout) = update {
             mappings::verify(self.tracer.tid(*id)?, &layout.mappings)?;
-            require(!layout.may_have_guards || supported_guard_category() != 0, Unsupported::Platform)?;
+            require(
+                !layout.may_have_guards || supported_guard_category() != 0,
+                Unsupported::Platform,
+            )?;
             if let Some(bytes) = layout.smallest_aio_ring_bytes {
                 aio::check_ring_size(bytes)?;
             }

@@ -76,7 +76,11 @@ impl ThreadState {
             personality,
             scheduling: Scheduling::read(thread)?,
             pending: Pending::read(task, "pending")?,
-            signal_stack: [task.get("sas_ss_sp")?, task.get("sas_ss_flags")?, task.get("sas_ss_size")?],
+            signal_stack: [
+                task.get("sas_ss_sp")?,
+                task.get("sas_ss_flags")?,
+                task.get("sas_ss_size")?,
+            ],
             parent_death_signal: task.get("pdeath_signal")?,
             tid_address: task.get("clear_child_tid")?,
             robust_list: robust_list(thread.tid)?,

@@ -18,7 +18,8 @@ use crate::error::{Result, Unsupported, require};
 use crate::script::{SCRATCH_FD, Script, call};
 
 /// The clocks that timers may use.
-pub(crate) const CLOCKS: [i32; 3] = [libc::CLOCK_REALTIME, libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME];
+pub(crate) const CLOCKS: [i32; 3] =
+    [libc::CLOCK_REALTIME, libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME];
 const SECOND_NS: i64 = 1_000_000_000;
 
 /// Readings of the two clocks that a time namespace shifts, or their offsets.
@@ -39,7 +40,8 @@ pub(crate) struct IntervalTimer {
 impl Clocks {
     /// Reads the clocks of the kernel itself.
     pub(crate) fn of_host() -> io::Result<Self> {
-        let own = Self { monotonic_ns: now_ns(ClockId::Monotonic), boot_ns: now_ns(ClockId::Boottime) };
+        let own =
+            Self { monotonic_ns: now_ns(ClockId::Monotonic), boot_ns: now_ns(ClockId::Boottime) };
         Ok(own.minus(Self::offsets_of(std::process::id().cast_signed())?))
     }
 
@@ -72,13 +74,15 @@ impl Clocks {
 
     /// Moves a process into a new time namespace with these offsets.
     pub(crate) fn enter(self, script: &mut Script) {
-        let line =
-            |name, ns: i64| format!("{name} {} {}\n", ns.div_euclid(SECOND_NS), ns.rem_euclid(SECOND_NS));
+        let line = |name, ns: i64| {
+            format!("{name} {} {}\n", ns.div_euclid(SECOND_NS), ns.rem_euclid(SECOND_NS))
+        };
         let offsets = line("monotonic", self.monotonic_ns) + &line("boottime", self.boot_ns);
 
         call!(script, unshare(libc::CLONE_NEWTIME));
         script.write_file(c"/proc/self/timens_offsets", &offsets);
-        call!(script, open(c"/proc/self/ns/time_for_children", libc::O_RDONLY)).returning(SCRATCH_FD);
+        call!(script, open(c"/proc/self/ns/time_for_children", libc::O_RDONLY))
+            .returning(SCRATCH_FD);
         call!(script, setns(SCRATCH_FD, libc::CLONE_NEWTIME));
         call!(script, close(SCRATCH_FD));
     }
@@ -104,7 +108,9 @@ impl IntervalTimer {
         let interval = Duration::from_nanos(shared.get("it_real_incr")?);
         let deadline = if is_armed(shared, "real_timer")? {
             let on_host: u64 = shared.get("real_timer._softexpires")?;
-            Duration::from_nanos(on_host.saturating_add_signed(Clocks::offsets_of(*pid)?.monotonic_ns))
+            Duration::from_nanos(
+                on_host.saturating_add_signed(Clocks::offsets_of(*pid)?.monotonic_ns),
+            )
         } else if interval.is_zero() {
             return Ok(None);
         } else {
@@ -117,7 +123,8 @@ impl IntervalTimer {
     pub(crate) fn restore(&self, now: Clocks, script: &mut Script) {
         let Self { deadline, interval } = self;
         // Zero would disarm the timer.
-        let left = deadline.saturating_sub(now.monotonic()).saturating_add(Duration::from_micros(1));
+        let left =
+            deadline.saturating_sub(now.monotonic()).saturating_add(Duration::from_micros(1));
         let itimerval = [
             interval.as_secs(),
             interval.subsec_micros().into(),
@@ -130,7 +137,12 @@ impl IntervalTimer {
 
 /// Returns a `struct itimerspec`.
 pub(crate) fn itimerspec(interval: Duration, value: Duration) -> [u64; 4] {
-    [interval.as_secs(), interval.subsec_nanos().into(), value.as_secs(), value.subsec_nanos().into()]
+    [
+        interval.as_secs(),
+        interval.subsec_nanos().into(),
+        value.as_secs(),
+        value.subsec_nanos().into(),
+    ]
 }
 
 /// Returns whether a member that is a `struct hrtimer` has yet to expire.

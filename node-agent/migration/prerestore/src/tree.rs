@@ -31,7 +31,8 @@ pub(crate) type Tree<'a> = BTreeMap<Id, &'a Node>;
 #[derive(Clone, Copy)]
 pub(crate) enum Origin {
     Parent,
-    /// A daemon has forked twice, and its session has no other member yet. A short-lived leader stands in.
+    /// A daemon has forked twice, and its session has no other member yet. A short-lived leader
+    /// stands in.
     FormerLeader,
     Sibling(Id),
 }
@@ -81,7 +82,8 @@ impl Node {
     }
 
     fn has_place_of(&self, other: &Self) -> bool {
-        (self.parent, self.parent_thread, self.session) == (other.parent, other.parent_thread, other.session)
+        (self.parent, self.parent_thread, self.session)
+            == (other.parent, other.parent_thread, other.session)
     }
 }
 
@@ -96,7 +98,9 @@ pub(crate) fn creation_order(tree: &Tree<'_>) -> Vec<Id> {
     let mut founders = tree.clone();
     let mut children = BTreeMap::<Id, Vec<Id>>::new();
     for (&id, node) in nodes {
-        if node.inherits_session(tree) || founders.entry(node.session).or_insert(node).has_place_of(node) {
+        if node.inherits_session(tree)
+            || founders.entry(node.session).or_insert(node).has_place_of(node)
+        {
             children.entry(node.parent).or_default().push(id);
         }
     }
@@ -211,7 +215,8 @@ fn spawn(id: Id, flags: i32, exit_signal: i32, script: &mut Script) {
 
     let [flags, exit_signal] = [flags, exit_signal].map(|value| value.unsigned_abs().into());
     let clone_args = [flags, 0, 0, 0, exit_signal, 0, 0, 0, 0, 1];
-    let argument = Nested { words: clone_args.into(), pointer: SET_TID, pointee: id.to_ne_bytes().into() };
+    let argument =
+        Nested { words: clone_args.into(), pointer: SET_TID, pointee: id.to_ne_bytes().into() };
     call!(script, clone3(argument, size_of_val(&clone_args))).returning(id);
     script.push(Step::Spawned(id));
 }
@@ -229,8 +234,9 @@ mod tests {
 
     /// What is left of a random tree, which has cycles, orphans and duplicate IDs.
     fn any_tree() -> impl Strategy<Value = BTreeMap<Id, Node>> {
-        let node = (1..4_u32, 1..3_u32, btree_set(2..14_u32, 0..2))
-            .prop_map(|(parent, session, threads)| Node { parent, parent_thread: parent, session, threads });
+        let node = (1..4_u32, 1..3_u32, btree_set(2..14_u32, 0..2)).prop_map(
+            |(parent, session, threads)| Node { parent, parent_thread: parent, session, threads },
+        );
         btree_map(2..9_u32, node, 0..7).prop_map(|mut nodes| {
             nodes.insert(INIT, Node::blank_init());
             let order = creation_order(&borrowed(&nodes));

@@ -1,5 +1,5 @@
-//! Small files without a name: deleted files, and memfds that aren't mapped. Their contents are part of
-//! the state. The copy's init creates them, and holds them like shared memory.
+//! Small files without a name: deleted files, and memfds that aren't mapped. Their contents are
+//! part of the state. The copy's init creates them, and holds them like shared memory.
 
 use std::ffi::CString;
 use std::io;
@@ -53,7 +53,10 @@ impl SmallFile {
         check(original, spec)?;
         let file = original.open()?;
         let metadata = file.metadata()?;
-        require(rustix::fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0) == 0, original.unsupported())?;
+        require(
+            rustix::fs::flistxattr(&file, &mut [0_u8; 0]).unwrap_or(0) == 0,
+            original.unsupported(),
+        )?;
 
         let mut extents = Vec::new();
         let mut total_bytes = 0;
@@ -74,7 +77,8 @@ impl SmallFile {
         if let Some(path) = &original.directory {
             let root = Root::of(spec.container.init)?;
             if root.metadata(&original.path()).is_ok() {
-                name = CString::new(format!(".dray-deleted-{}", metadata.ino())).map_err(io::Error::from)?;
+                name = CString::new(format!(".dray-deleted-{}", metadata.ino()))
+                    .map_err(io::Error::from)?;
             }
             let times = times_of(&root.metadata(path)?);
             let path = CString::new(path.as_os_str().as_bytes()).map_err(io::Error::from)?;
@@ -101,7 +105,8 @@ impl SmallFile {
             script.keep_scratch_as(fd);
 
             if is_linkable {
-                call!(script, openat(fd, c".", libc::O_TMPFILE | libc::O_RDWR, 0o600)).returning(SCRATCH_FD);
+                call!(script, openat(fd, c".", libc::O_TMPFILE | libc::O_RDWR, 0o600))
+                    .returning(SCRATCH_FD);
             } else {
                 let flags = libc::O_CREAT | libc::O_EXCL | libc::O_RDWR;
                 call!(script, openat(fd, &*self.name, flags, 0o600)).returning(SCRATCH_FD);

@@ -27,7 +27,8 @@ pub enum Update {
     },
     /// Chooses the container that the following updates and pages are for.
     Select(ContainerNumber),
-    /// Threads to end, each after its process. A main thread is the last of a process without children.
+    /// Threads to end, each after its process. A main thread is the last of a process without
+    /// children.
     Exits(Vec<(Id, Id)>),
     /// Creates or changes a process. A new one starts with the pages that its parent has now.
     Process(Id, ProcessLayout),

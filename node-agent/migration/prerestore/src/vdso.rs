@@ -1,9 +1,9 @@
 //! The vDSO (vdso(7)), whose functions a process has looked up once and for all.
 //!
-//! On the same kernel, the target moves its vDSO to the original's address. Another kernel's has its
-//! functions elsewhere. So that one goes to an unused address, and a *proxy* takes the original's
-//! place: the old image as ordinary memory, in which each function jumps to the new one. A later
-//! migration changes those jumps, so proxies don't pile up.
+//! On the same kernel, the target moves its vDSO to the original's address. Another kernel's has
+//! its functions elsewhere. So that one goes to an unused address, and a *proxy* takes the
+//! original's place: the old image as ordinary memory, in which each function jumps to the new one.
+//! A later migration changes those jumps, so proxies don't pile up.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -59,7 +59,8 @@ pub fn vdso_image() -> io::Result<Vec<u8>> {
     read_memory(pid, KernelThread::get(pid)?.vdso()?)
 }
 
-/// Fails if a process has patched its vDSO, as tools that fake the time do. `image` is the kernel's.
+/// Fails if a process has patched its vDSO, as tools that fake the time do. `image` is the
+/// kernel's.
 pub(crate) fn ensure_unmodified(process: &Process, image: &[u8]) -> Result<()> {
     /// When CRIU replaces a vDSO, it writes a note over the new one's ELF header.
     const HEADER_BYTES: usize = size_of::<libc::Elf64_Ehdr>();
@@ -69,7 +70,8 @@ pub(crate) fn ensure_unmodified(process: &Process, image: &[u8]) -> Result<()> {
 }
 
 impl Proxy {
-    /// Fails if a thread would resume in the middle of a function. `positions` are where they stand.
+    /// Fails if a thread would resume in the middle of a function. `positions` are where they
+    /// stand.
     pub(crate) fn read(
         pid: i32,
         listing: &Listing,
@@ -78,8 +80,10 @@ impl Proxy {
         let leader = KernelThread::get(pid)?;
         let real = leader.vdso()?;
         let entries = auxiliary_vector(&leader.read()?.follow("mm", "mm_struct")?)?;
-        let [_, address] =
-            *entries.iter().find(|[key, _]| *key == libc::AT_SYSINFO_EHDR).ok_or(Unsupported::Vdso)?;
+        let [_, address] = *entries
+            .iter()
+            .find(|[key, _]| *key == libc::AT_SYSINFO_EHDR)
+            .ok_or(Unsupported::Vdso)?;
 
         let exists = address != real.start;
 
@@ -87,9 +91,13 @@ impl Proxy {
         let mut chain = Vec::new();
         let mut next = address;
         while !real.contains(&next) {
-            let mapping = listing.early.iter().find(|one| (one.span.start..one.span.end).contains(&next));
+            let mapping =
+                listing.early.iter().find(|one| (one.span.start..one.span.end).contains(&next));
             let Span { start, end } = mapping.ok_or(Unsupported::Vdso)?.span;
-            require(end - start <= IMAGE_BYTES_MAX && chain.len() < PROXIES_MAX, Unsupported::Vdso)?;
+            require(
+                end - start <= IMAGE_BYTES_MAX && chain.len() < PROXIES_MAX,
+                Unsupported::Vdso,
+            )?;
 
             let image = read_memory(pid, start..end)?;
             next = functions(&image)?
@@ -100,7 +108,8 @@ impl Proxy {
         }
         chain.push(real);
 
-        let is_inside = positions.any(|position| chain.iter().any(|range| range.contains(&position)));
+        let is_inside =
+            positions.any(|position| chain.iter().any(|range| range.contains(&position)));
         require(
             chain[0].start == address && !is_inside && handler_returns(&[pid])?.is_empty(),
             Unsupported::Vdso,
@@ -135,8 +144,14 @@ impl Replacement {
         let code = moved(KernelThread::get(init)?.vdso()?.start);
         let offsets = functions(&vdso_image()?)?;
         Ok(Self {
-            spans: spans.iter().map(|span| Span { start: moved(span.start), end: moved(span.end) }).collect(),
-            functions: offsets.into_iter().map(|(name, offset)| (name, code + offset as u64)).collect(),
+            spans: spans
+                .iter()
+                .map(|span| Span { start: moved(span.start), end: moved(span.end) })
+                .collect(),
+            functions: offsets
+                .into_iter()
+                .map(|(name, offset)| (name, code + offset as u64))
+                .collect(),
         })
     }
 
@@ -163,7 +178,8 @@ impl Replacement {
 
 /// Returns the offsets of an image's functions, by their names without `__vdso_`.
 fn functions(image: &[u8]) -> Result<BTreeMap<String, usize>> {
-    let tables = ElfBytes::<LittleEndian>::minimal_parse(image).and_then(|file| file.dynamic_symbol_table());
+    let tables =
+        ElfBytes::<LittleEndian>::minimal_parse(image).and_then(|file| file.dynamic_symbol_table());
     let Ok(Some((symbols, names))) = tables else { return Err(Unsupported::Vdso.into()) };
 
     let mut offsets = BTreeMap::new();
@@ -171,7 +187,8 @@ fn functions(image: &[u8]) -> Result<BTreeMap<String, usize>> {
         if let Ok(name) = names.get(symbol.st_name as usize)
             && let Some(name) = name.strip_prefix("__vdso_")
         {
-            let offset = usize::try_from(symbol.st_value).ok().filter(|offset| *offset < image.len());
+            let offset =
+                usize::try_from(symbol.st_value).ok().filter(|offset| *offset < image.len());
             offsets.insert(name.to_owned(), offset.ok_or(Unsupported::Vdso)?);
         }
     }
@@ -192,7 +209,8 @@ mod tests {
     fn only_functions_that_the_target_has_are_redirected() {
         let image = vdso_image().unwrap();
         let offsets = functions(&image).unwrap();
-        let replacement = Replacement { spans: Vec::new(), functions: [("time".to_owned(), 0x1234)].into() };
+        let replacement =
+            Replacement { spans: Vec::new(), functions: [("time".to_owned(), 0x1234)].into() };
 
         let patched = replacement.redirect(&image).unwrap();
 

@@ -18,8 +18,8 @@ use crate::error::{Error, Result, Unsupported, require};
 /// From the usual `vm.mmap_min_addr` to the end of four-level paging.
 const USER_ADDRESSES: Span = Span { start: 0x1_0000, end: 0x7fff_ffff_f000 };
 
-/// What building a process needs for itself. The kernel puts programs and libraries far above, and CRIU
-/// puts another kernel's vDSO into the lowest addresses.
+/// What building a process needs for itself. The kernel puts programs and libraries far above, and
+/// CRIU puts another kernel's vDSO into the lowest addresses.
 const RESERVED: Span = Span { start: 0x4800_0008_0000, end: 0x4800_0020_0000 };
 
 /// For mappings that last for a few calls.
@@ -33,7 +33,8 @@ pub(crate) const RESULT: u64 = STUB.start + 0x800;
 /// A call in a batch is eight words: its number, six arguments and the expected result.
 pub(crate) const CALL_BYTES: u64 = 64;
 
-/// Runs the `rbp` calls at `rbx`, and traps. If one fails, `rbp` isn't zero and `rax` has its result.
+/// Runs the `rbp` calls at `rbx`, and traps. If one fails, `rbp` isn't zero and `rax` has its
+/// result.
 #[rustfmt::skip]
 pub(crate) const STUB_CODE: [u8; 60] = [
     0x48, 0x8b, 0x03,                   // next:  mov rax, [rbx]
@@ -87,7 +88,8 @@ static VECTOR_REGISTERS: LazyLock<usize> = LazyLock::new(|| {
 /// What two nodes must have in common.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
-    /// The parts of the vector registers and the size of those in use, then the size and offset of each.
+    /// The parts of the vector registers and the size of those in use, then the size and offset of
+    /// each.
     xsave_layout: Vec<[u32; 2]>,
 }
 
@@ -126,14 +128,22 @@ impl Registers {
     /// Reads a tracee that has just been interrupted, and hides that from its epoll_wait(2).
     pub(crate) fn read(tid: i32) -> io::Result<Self> {
         let mut general = GeneralRegisters::read(tid)?;
-        if is_repeatable_epoll(general.get(libc::ORIG_RAX), general.get(libc::RAX), general.get(libc::R10)) {
+        if is_repeatable_epoll(
+            general.get(libc::ORIG_RAX),
+            general.get(libc::RAX),
+            general.get(libc::R10),
+        ) {
             general.set(libc::RAX, REPEAT.cast_unsigned());
             general.write(tid)?;
         }
 
         let mut xsave = [0; XSAVE_BYTES_MAX];
         let length = ptrace::register_set(tid, *VECTOR_REGISTERS, &mut xsave)?;
-        Ok(Self { general, xsave: ByteBuf::from(&xsave[..length]), signal_mask: ptrace::signal_mask(tid)? })
+        Ok(Self {
+            general,
+            xsave: ByteBuf::from(&xsave[..length]),
+            signal_mask: ptrace::signal_mask(tid)?,
+        })
     }
 
     pub(crate) fn complete_connect(&mut self, is_connected: impl Fn(i32) -> bool) {
@@ -141,7 +151,9 @@ impl Registers {
 
         let [number, result, fd] =
             [libc::ORIG_RAX, libc::RAX, libc::RDI].map(|name| self.general.get(name).cast_signed());
-        if number == libc::SYS_connect && result == -ERESTARTSYS && i32::try_from(fd).is_ok_and(is_connected)
+        if number == libc::SYS_connect
+            && result == -ERESTARTSYS
+            && i32::try_from(fd).is_ok_and(is_connected)
         {
             self.general.set(libc::RAX, 0);
         }
@@ -151,8 +163,14 @@ impl Registers {
         self.general.get(libc::RIP)
     }
 
-    /// The target's kernel repeats an interrupted call, but can't continue one (restart_syscall(2)).
-    pub(crate) fn for_target(mut self, pid: i32, thread: KernelThread, now: Duration) -> Result<Self> {
+    /// The target's kernel repeats an interrupted call, but can't continue one
+    /// (restart_syscall(2)).
+    pub(crate) fn for_target(
+        mut self,
+        pid: i32,
+        thread: KernelThread,
+        now: Duration,
+    ) -> Result<Self> {
         let general = &mut self.general;
         require(general.get(libc::CS) == USER_CS, Unsupported::Not64Bit)?;
 
@@ -206,7 +224,10 @@ pub(crate) fn enter_stub(tid: i32, address: u64, calls: u64) -> io::Result<()> {
 
 pub(crate) fn stub_progress(tid: i32) -> io::Result<StubProgress> {
     let registers = GeneralRegisters::read(tid)?;
-    Ok(StubProgress { calls_left: registers.get(libc::RBP), result: registers.get(libc::RAX).cast_signed() })
+    Ok(StubProgress {
+        calls_left: registers.get(libc::RBP),
+        result: registers.get(libc::RAX).cast_signed(),
+    })
 }
 
 impl GeneralRegisters {

@@ -1,7 +1,8 @@
-//! Checksums of all migrated memory and files, for the `verify: contents` setting. The source and target
-//! nodes each compute them from their own data, independently of dirty tracking.
+//! Checksums of all migrated memory and files, for the `verify: contents` setting. The source and
+//! target nodes each compute them from their own data, independently of dirty tracking.
 //!
-//! Zeros, holes and absent pages hash the same, because an application can't distinguish them by reading.
+//! Zeros, holes and absent pages hash the same, because an application can't distinguish them by
+//! reading.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -10,16 +11,17 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::ranges::PAGE;
 use rustix::fs::{Advice, SeekFrom, fadvise, seek};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
+use crate::ranges::PAGE;
+
 /// Granularity at which a checksum mismatch is located.
 const REGION_BYTES: u64 = 1 << 20;
-/// Maximum total number of checksummed items (such as files) and 1 MiB regions. The container controls their
-/// number, and the node agent holds them in memory.
+/// Maximum total number of checksummed items (such as files) and 1 MiB regions. The container
+/// controls their number, and the node agent holds them in memory.
 const ENTRIES_MAX: usize = 4 << 20;
 /// Maximum number of checksum mismatches listed in an error message.
 const NAMED_DIFFERENCES_MAX: usize = 3;
@@ -46,8 +48,8 @@ struct ItemChecksums {
 pub struct ContentsDiffer(String);
 
 impl Checksums {
-    /// Computes the checksums of a volume's disk image, bypassing cached pages to read what is on disk.
-    /// The sorted ranges `zeroed` count as holes.
+    /// Computes the checksums of a volume's disk image, bypassing cached pages to read what is on
+    /// disk. The sorted ranges `zeroed` count as holes.
     pub fn of_image(name: &str, path: &Path, zeroed: &[Range<u64>]) -> io::Result<Self> {
         let image = File::open(path)?;
         let mut sums = Self::default();
@@ -64,8 +66,8 @@ impl Checksums {
         Ok(sums)
     }
 
-    /// Compares the content checksums from a migration's source node (`self`) with those from its target
-    /// node.
+    /// Compares the content checksums from a migration's source node (`self`) with those from its
+    /// target node.
     ///
     /// # Errors
     /// Lists the first few differences.
@@ -76,13 +78,15 @@ impl Checksums {
         });
         let mut named: Vec<_> = differences.by_ref().take(NAMED_DIFFERENCES_MAX).collect();
         named.extend(
-            Some(differences.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")),
+            Some(differences.count())
+                .filter(|more| *more > 0)
+                .map(|more| format!("and {more} more")),
         );
         if named.is_empty() { Ok(()) } else { Err(ContentsDiffer(named.join("; "))) }
     }
 
-    /// Registers an item to checksum, such as a file or a process's memory, and its metadata. Must be called
-    /// before adding the item's content.
+    /// Registers an item to checksum, such as a file or a process's memory, and its metadata. Must
+    /// be called before adding the item's content.
     pub fn add_item(&mut self, name: &str, attributes: String) -> io::Result<()> {
         // A long path counts as several entries.
         self.count(1 + (name.len() + attributes.len()) / 128)?;
@@ -90,8 +94,8 @@ impl Checksums {
         Ok(())
     }
 
-    /// Adds `bytes`, at a page-aligned position, to the checksums of the file or process memory called
-    /// `name`. Calls may come in any order.
+    /// Adds `bytes`, at a page-aligned position, to the checksums of the file or process memory
+    /// called `name`. Calls may come in any order.
     pub fn add(&mut self, name: &str, position: u64, bytes: &[u8]) -> io::Result<()> {
         let regions = &mut self.items.get_mut(name).ok_or(io::ErrorKind::NotFound)?.regions;
         let known = regions.len();
@@ -105,9 +109,15 @@ impl Checksums {
         self.count(added)
     }
 
-    /// Adds a page-aligned range of `file` to the checksums of the item called `name`, at `position`. Holes
-    /// are skipped, because reading them would allocate pages in shared memory.
-    pub fn add_file(&mut self, name: &str, file: &File, range: Range<u64>, position: u64) -> io::Result<()> {
+    /// Adds a page-aligned range of `file` to the checksums of the item called `name`, at
+    /// `position`. Holes are skipped, because reading them would allocate pages in shared memory.
+    pub fn add_file(
+        &mut self,
+        name: &str,
+        file: &File,
+        range: Range<u64>,
+        position: u64,
+    ) -> io::Result<()> {
         let mut buffer = Vec::new();
         for_each_extent(file, range.clone(), |Range { start: mut at, end }| {
             while at < end {
@@ -124,15 +134,16 @@ impl Checksums {
         self.entries += entries;
         if self.entries > ENTRIES_MAX {
             return Err(io::Error::other(format!(
-                "content verification exceeds the limit of {ENTRIES_MAX} entries (files plus MiB of data)"
+                "content verification exceeds the limit of {ENTRIES_MAX} entries (files plus MiB \
+                 of data)"
             )));
         }
         Ok(())
     }
 }
 
-/// Calls `visit` for each data extent (non-hole) in a page-aligned range of a file. Extents start on a page
-/// boundary and end on one or at the end of the file.
+/// Calls `visit` for each data extent (non-hole) in a page-aligned range of a file. Extents start
+/// on a page boundary and end on one or at the end of the file.
 pub fn for_each_extent(
     file: &File,
     range: Range<u64>,
@@ -154,8 +165,8 @@ pub fn for_each_extent(
     Ok(())
 }
 
-/// Describes how a checksummed file or process memory differs between a migration's source and target, as a
-/// phrase to follow its name.
+/// Describes how a checksummed file or process memory differs between a migration's source and
+/// target, as a phrase to follow its name.
 fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) -> Option<String> {
     let (source, target) = match (source, target) {
         (Some(source), Some(target)) => (source, target),
@@ -169,10 +180,14 @@ fn difference(source: Option<&ItemChecksums>, target: Option<&ItemChecksums>) ->
         ));
     }
     let all = source.regions.keys().chain(target.regions.keys());
-    let different: BTreeSet<_> = all.filter(|at| source.regions.get(at) != target.regions.get(at)).collect();
+    let different: BTreeSet<_> =
+        all.filter(|at| source.regions.get(at) != target.regions.get(at)).collect();
     let first = different.first()?.saturating_mul(REGION_BYTES);
-    let others =
-        if different.len() > 1 { format!(" and in {} more", different.len() - 1) } else { String::new() };
+    let others = if different.len() > 1 {
+        format!(" and in {} more", different.len() - 1)
+    } else {
+        String::new()
+    };
     Some(format!("differs in the MiB at {first:#x}{others}"))
 }
 
@@ -200,7 +215,10 @@ mod tests {
             (of_file(size, &[a, b, (2 * MIB, &[0; 9000])]), None),
             (of_file(size, &[a]), Some("disk differs in the MiB at 0x300000")),
             (of_file(size, &[a, b, (7, b"x")]), Some("disk differs in the MiB at 0x0")),
-            (of_file(size, &[(MIB + 4096, b"a")]), Some("disk differs in the MiB at 0x100000 and in 1 more")),
+            (
+                of_file(size, &[(MIB + 4096, b"a")]),
+                Some("disk differs in the MiB at 0x100000 and in 1 more"),
+            ),
             (
                 of_file(size + 1, &[a, b]),
                 Some("disk has 3145733 bytes on the source, and 3145734 bytes on the target"),

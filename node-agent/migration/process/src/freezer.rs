@@ -1,7 +1,7 @@
 //! The cgroup v1 and v2 freezer.
 //!
-//! The freezer controls whether a container runs during a migration. A frozen cgroup stays frozen until it is
-//! explicitly thawed, even if CRIU exits or the agent restarts.
+//! The freezer controls whether a container runs during a migration. A frozen cgroup stays frozen
+//! until it is explicitly thawed, even if CRIU exits or the agent restarts.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -17,19 +17,20 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Interval for polling the cgroup freezer's state. Freezing takes 0.5 to 1.5 ms, and faster polling costs
-/// more than it saves.
+/// Interval for polling the cgroup freezer's state. Freezing takes 0.5 to 1.5 ms, and faster
+/// polling costs more than it saves.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
-/// Interval for repeating the freeze request. The v1 freezer can get stuck in `FREEZING` if a process forks
-/// meanwhile.
+/// Interval for repeating the freeze request. The v1 freezer can get stuck in `FREEZING` if a
+/// process forks meanwhile.
 const FREEZE_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Time after which a v1 cgroup stuck in `FREEZING` is briefly thawed. This breaks a deadlock: a thread in
-/// execve(2) waits for its sibling threads to exit, which they cannot do while frozen.
+/// Time after which a v1 cgroup stuck in `FREEZING` is briefly thawed. This breaks a deadlock: a
+/// thread in execve(2) waits for its sibling threads to exit, which they cannot do while frozen.
 const BRIEF_THAW_AFTER: Duration = Duration::from_millis(500);
 
-/// How long a stuck v1 cgroup stays thawed: enough for the sibling threads of an execve(2) caller to exit.
+/// How long a stuck v1 cgroup stays thawed: enough for the sibling threads of an execve(2) caller
+/// to exit.
 const BRIEF_THAW_DURATION: Duration = Duration::from_millis(1);
 
 /// The cgroup version of a freezer.
@@ -53,7 +54,8 @@ pub enum FreezerError {
     /// The directory has neither a v1 nor a v2 freezer.
     #[error("{path} is not a freezable cgroup: it has neither freezer.state nor cgroup.freeze")]
     NoFreezer { path: PathBuf },
-    /// A thread did not stop because it is in uninterruptible sleep. The freeze request stays in effect.
+    /// A thread did not stop because it is in uninterruptible sleep. The freeze request stays in
+    /// effect.
     #[error("timed out after {waited_ms} ms waiting for cgroup {path} to freeze")]
     NotFrozen { path: PathBuf, waited_ms: u128 },
     #[error(transparent)]
@@ -61,8 +63,8 @@ pub enum FreezerError {
 }
 
 impl Freezer {
-    /// Returns the freezer of the cgroup at `dir`, or fails if it has none. With cgroup v1, `dir` must be in
-    /// the freezer hierarchy.
+    /// Returns the freezer of the cgroup at `dir`, or fails if it has none. With cgroup v1, `dir`
+    /// must be in the freezer hierarchy.
     pub fn at(dir: impl Into<PathBuf>) -> Result<Self, FreezerError> {
         let dir = dir.into();
         // A container may have created a cgroup with that name.
@@ -89,8 +91,8 @@ impl Freezer {
     /// Freezes the cgroup and blocks until all its threads have stopped. Idempotent.
     ///
     /// # Errors
-    /// Fails if a thread has not stopped within `timeout`. The freeze request then stays in effect: thaw the
-    /// cgroup or retry.
+    /// Fails if a thread has not stopped within `timeout`. The freeze request then stays in effect:
+    /// thaw the cgroup or retry.
     pub fn freeze(&self, timeout: Duration) -> Result<(), FreezerError> {
         let started = Instant::now();
         let mut last_request: Option<Instant> = None;
@@ -116,8 +118,8 @@ impl Freezer {
         }
     }
 
-    /// Takes the shared lock that must be held while starting a process in the cgroup. CRIU thaws the cgroup
-    /// during a dump, so a new process would otherwise run alongside the stopped ones.
+    /// Takes the shared lock that must be held while starting a process in the cgroup. CRIU thaws
+    /// the cgroup during a dump, so a new process would otherwise run alongside the stopped ones.
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::WouldBlock`] while the cgroup is being dumped.
@@ -125,14 +127,15 @@ impl Freezer {
         self.lock(FlockArg::LockSharedNonblock)
     }
 
-    /// Keeps new processes out of the cgroup until the returned lock is dropped. Fails while a process is
-    /// being started there.
+    /// Keeps new processes out of the cgroup until the returned lock is dropped. Fails while a
+    /// process is being started there.
     pub fn block_exec(&self) -> io::Result<Flock<File>> {
         self.lock(FlockArg::LockExclusiveNonblock)
     }
 
     fn lock(&self, how: FlockArg) -> io::Result<Flock<File>> {
-        Flock::lock(File::open(self.dir().join("cgroup.procs"))?, how).map_err(|(_, errno)| errno.into())
+        Flock::lock(File::open(self.dir().join("cgroup.procs"))?, how)
+            .map_err(|(_, errno)| errno.into())
     }
 
     /// Thaws the cgroup, resuming all its threads. Idempotent.
@@ -148,17 +151,18 @@ impl Freezer {
         }
     }
 
-    /// Kills every process in the cgroup, then thaws it. SIGKILL is already pending at the thaw, so no thread
-    /// executes another instruction.
+    /// Kills every process in the cgroup, then thaws it. SIGKILL is already pending at the thaw, so
+    /// no thread executes another instruction.
     ///
     /// # Errors
-    /// Fails if the processes cannot be listed, killed or thawed. The cgroup is thawed only if all of them
-    /// were killed.
+    /// Fails if the processes cannot be listed, killed or thawed. The cgroup is thawed only if all
+    /// of them were killed.
     pub fn kill_all(&self) -> Result<(), FreezerError> {
         for pid in self.pids()? {
             match kill(Pid::from_raw(pid), Signal::SIGKILL) {
                 Err(Errno::ESRCH) => {}
-                sent => sent.context(format_args!("kill process {pid} in cgroup {}", self.dir.display()))?,
+                sent => sent
+                    .context(format_args!("kill process {pid} in cgroup {}", self.dir.display()))?,
             }
         }
         self.thaw()
@@ -179,8 +183,10 @@ impl Freezer {
             (Interface::V2, false) => ("cgroup.freeze", "0"),
         };
         let path = self.dir.join(name);
-        let written =
-            OpenOptions::new().write(true).open(&path).and_then(|mut file| file.write_all(value.as_bytes()));
+        let written = OpenOptions::new()
+            .write(true)
+            .open(&path)
+            .and_then(|mut file| file.write_all(value.as_bytes()));
         Ok(written.context(format_args!("write {value:?} to {}", path.display()))?)
     }
 

@@ -1,4 +1,5 @@
-//! Decides which system calls are repeated after a ptrace stop has failed them with `EINTR` (signal(7)).
+//! Decides which system calls are repeated after a ptrace stop has failed them with `EINTR`
+//! (signal(7)).
 
 /// `ERESTARTNOHAND`, the result of a call that is repeated unless a signal handler runs.
 pub const REPEAT: i64 = -514;

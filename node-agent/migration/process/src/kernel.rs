@@ -13,13 +13,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
-use procfs::process::Process;
-use rustix::fs::makedev;
-
 pub use aio::AioRequests;
 use dray_linux::bpf::IteratorScope;
 pub use memory::read_kernel;
 use memory::{Address, Programs};
+use procfs::process::Process;
+use rustix::fs::makedev;
 pub use semaphores::{SemaphoreAdjustment, UndoList};
 pub use structs::KernelStruct;
 
@@ -35,7 +34,8 @@ pub fn ensure_readable() -> io::Result<()> {
     Programs::get().map(drop)
 }
 
-/// Converts a device number from the kernel's own encoding, which `fdinfo` also shows, to that of stat(2).
+/// Converts a device number from the kernel's own encoding, which `fdinfo` also shows, to that of
+/// stat(2).
 #[must_use]
 pub fn stat_device(device: u64) -> u64 {
     let device = u32::try_from(device).unwrap_or(0);
@@ -71,8 +71,8 @@ impl KernelThread {
         Ok(signals.member("signal_struct", "flags")?.read_u32()? & SIGNAL_STOP_STOPPED != 0)
     }
 
-    /// Returns whether anything but the process's own threads holds a reference to its address space, as
-    /// process_vm_writev(2) and a write to `/proc/PID/mem` do while they run.
+    /// Returns whether anything but the process's own threads holds a reference to its address
+    /// space, as process_vm_writev(2) and a write to `/proc/PID/mem` do while they run.
     pub fn is_memory_borrowed(self) -> io::Result<bool> {
         let memory = self.task.follow("task_struct", "mm")?;
         if memory.is_null() {
@@ -89,14 +89,20 @@ impl KernelThread {
     }
 
     /// Returns the host IDs of the threads of a frozen process for which `inspect` finds something.
-    pub fn select<T>(pid: i32, inspect: impl Fn(Self) -> io::Result<Option<T>>) -> io::Result<Vec<(i32, T)>> {
+    pub fn select<T>(
+        pid: i32,
+        inspect: impl Fn(Self) -> io::Result<Option<T>>,
+    ) -> io::Result<Vec<(i32, T)>> {
         // Listing all threads at once is much faster than finding each by its ID.
         let mut selected = Vec::new();
         if Self::all_of(pid)?.into_iter().all(|thread| matches!(inspect(thread), Ok(None))) {
             return Ok(selected);
         }
 
-        for task in Process::new(pid).and_then(|process| process.tasks()).map_err(io::Error::other)?.flatten()
+        for task in Process::new(pid)
+            .and_then(|process| process.tasks())
+            .map_err(io::Error::other)?
+            .flatten()
         {
             if let Some(thread) = Self::find(task.tid)?
                 && let Some(finding) = inspect(thread)?
@@ -114,7 +120,8 @@ impl KernelThread {
 
     /// Returns the first four words of what the kernel has saved for restart_syscall(2).
     pub fn restart_arguments(self) -> io::Result<[u64; 4]> {
-        let saved = self.task.member("task_struct", "restart_block")?.member("restart_block", "poll")?;
+        let saved =
+            self.task.member("task_struct", "restart_block")?.member("restart_block", "poll")?;
         Ok([
             saved.read_u64()?,
             saved.plus(8).read_u64()?,
@@ -131,7 +138,8 @@ impl KernelThread {
     /// Returns whether a signal that the thread doesn't block waits for it or for its process.
     pub fn has_pending_signal(self) -> io::Result<bool> {
         let own = self.task.member("task_struct", "pending")?;
-        let shared = self.task.follow("task_struct", "signal")?.member("signal_struct", "shared_pending")?;
+        let shared =
+            self.task.follow("task_struct", "signal")?.member("signal_struct", "shared_pending")?;
         let pending = own.member("sigpending", "signal")?.read_u64()?
             | shared.member("sigpending", "signal")?.read_u64()?;
 
@@ -141,8 +149,16 @@ impl KernelThread {
     /// Returns where the stacks that the thread may be using start: the main thread's, the one for
     /// signals, and its own, which glibc and musl put below its thread-local storage.
     pub fn stack_tops(self) -> io::Result<[u64; 3]> {
-        let main = self.task.follow("task_struct", "mm")?.member("mm_struct", "start_stack")?.read_u64()?;
-        let own = self.task.member("task_struct", "thread")?.member("thread_struct", "fsbase")?.read_u64()?;
+        let main = self
+            .task
+            .follow("task_struct", "mm")?
+            .member("mm_struct", "start_stack")?
+            .read_u64()?;
+        let own = self
+            .task
+            .member("task_struct", "thread")?
+            .member("thread_struct", "fsbase")?
+            .read_u64()?;
 
         Ok([main, self.signal_stack()?.end, own])
     }
@@ -163,10 +179,12 @@ impl KernelThread {
         /// No handler runs without this flag, and it stays when a running one is reset.
         const SA_RESTORER: i32 = 0x0400_0000;
 
-        let actions = self.task.follow("task_struct", "sighand")?.member("sighand_struct", "action")?;
+        let actions =
+            self.task.follow("task_struct", "sighand")?.member("sighand_struct", "action")?;
         let mut all = BTreeMap::new();
         for signal in 1..=SIGNAL_MAX {
-            let flags = actions.plus(u64::from(signal - 1) * ACTION_BYTES + 8).read_u32()?.cast_signed();
+            let flags =
+                actions.plus(u64::from(signal - 1) * ACTION_BYTES + 8).read_u32()?.cast_signed();
             if flags & SA_RESTORER != 0 {
                 all.insert(signal.into(), flags);
             }
@@ -179,7 +197,10 @@ impl KernelThread {
     pub fn vdso(self) -> io::Result<Range<u64>> {
         let context = self.task.follow("task_struct", "mm")?.member("mm_struct", "context")?;
         let start = context.member("mm_context_t", "vdso")?.read_u64()?;
-        let size = context.follow("mm_context_t", "vdso_image")?.member("vdso_image", "size")?.read_u64()?;
+        let size = context
+            .follow("mm_context_t", "vdso_image")?
+            .member("vdso_image", "size")?
+            .read_u64()?;
 
         Ok(start..start.saturating_add(size))
     }

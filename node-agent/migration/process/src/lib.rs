@@ -2,7 +2,8 @@
 
 #[cfg(not(target_arch = "x86_64"))]
 compile_error!(
-    "the node agent supports only x86-64: dirty page tracking and syscall injection depend on its ABI"
+    "the node agent supports only x86-64: dirty page tracking and syscall injection depend on its \
+     ABI"
 );
 
 pub mod bounded;

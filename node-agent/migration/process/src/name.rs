@@ -1,7 +1,8 @@
 //! How error messages identify a container's process: by PID and command name.
 
-use serde::{Deserialize, Serialize};
 use std::fmt;
+
+use serde::{Deserialize, Serialize};
 
 /// Identifies a process as seen from inside its container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

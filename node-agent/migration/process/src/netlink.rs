@@ -15,14 +15,17 @@ pub fn namespace_of(pid: i32) -> io::Result<OwnedFd> {
     Ok(File::open(format!("/proc/{pid}/ns/net"))?.into())
 }
 
-/// Opens a netlink socket in a network namespace, which the calling thread enters for that one call.
+/// Opens a netlink socket in a network namespace, which the calling thread enters for that one
+/// call.
 pub fn open(namespace: OwnedFd, protocol: Protocol) -> io::Result<OwnedFd> {
     let own = File::open("/proc/thread-self/ns/net")?;
 
     setns(namespace, CloneFlags::CLONE_NEWNET)?;
-    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol));
+    let socket =
+        socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol));
     if setns(own, CloneFlags::CLONE_NEWNET).is_err() {
-        // The kernel is out of memory. After a panic, a pool would reuse this thread in the container's network.
+        // The kernel is out of memory. After a panic, a pool would reuse this thread in the
+        // container's network.
         std::process::abort();
     }
     Ok(socket?)

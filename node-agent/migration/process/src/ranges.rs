@@ -1,8 +1,8 @@
 //! Sets of memory pages, represented as sorted address ranges.
 //!
-//! The whole crate uses these sets to describe process memory: mappings, and present, dirty or discarded
-//! pages. The ranges of a set are sorted, disjoint and non-adjacent, so equal sets have equal
-//! representations.
+//! The whole crate uses these sets to describe process memory: mappings, and present, dirty or
+//! discarded pages. The ranges of a set are sorted, disjoint and non-adjacent, so equal sets have
+//! equal representations.
 
 use serde::{Deserialize, Serialize};
 
@@ -121,7 +121,8 @@ impl Ranges {
         let touched = &self.0[from..to];
         let before = touched.first().map(|first| Span { end: span.start, ..*first });
         let after = touched.last().map(|last| Span { start: span.end, ..*last });
-        let rest: Vec<Span> = [before, after].into_iter().flatten().filter(|rest| !rest.is_empty()).collect();
+        let rest: Vec<Span> =
+            [before, after].into_iter().flatten().filter(|rest| !rest.is_empty()).collect();
         self.0.splice(from..to, rest);
     }
 

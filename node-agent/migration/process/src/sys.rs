@@ -1,5 +1,5 @@
-//! System calls that have no safe wrapper. This file covers TCP socket options; its submodules mostly inspect
-//! and control other processes.
+//! System calls that have no safe wrapper. This file covers TCP socket options; its submodules
+//! mostly inspect and control other processes.
 #![expect(unsafe_code, reason = "these calls have no safe wrapper")]
 
 use std::io;
@@ -18,7 +18,8 @@ pub mod terminal;
 pub mod timer;
 pub mod uffd;
 
-/// Returns whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`). Fails for non-TCP sockets.
+/// Returns whether a TCP socket is in repair mode (tcp(7), `TCP_REPAIR`). Fails for non-TCP
+/// sockets.
 pub fn is_in_repair(socket: BorrowedFd<'_>) -> io::Result<bool> {
     Ok(tcp_option(socket, libc::TCP_REPAIR)? != 0)
 }
@@ -34,8 +35,8 @@ fn tcp_option(socket: BorrowedFd<'_>, option: libc::c_int) -> io::Result<libc::c
     Ok(libc::c_int::from_ne_bytes(value))
 }
 
-/// Returns whether a TCP socket has an upper layer protocol such as TLS (`TCP_ULP` in linux/tcp.h). Returns
-/// false for non-TCP sockets and on kernels without ULP support.
+/// Returns whether a TCP socket has an upper layer protocol such as TLS (`TCP_ULP` in linux/tcp.h).
+/// Returns false for non-TCP sockets and on kernels without ULP support.
 pub fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
     const TCP_ULP: libc::c_int = 31;
     // The value of `TCP_ULP_NAME_MAX` in net/tcp.h.
@@ -47,7 +48,8 @@ pub fn has_upper_protocol(socket: BorrowedFd<'_>) -> bool {
 pub fn set_next_watch(inotify: BorrowedFd<'_>, number: i32) -> io::Result<()> {
     const SET_NEXT_WATCH: libc::Ioctl = 0x4004_4900;
     // SAFETY: the request takes a number, and reads no memory.
-    let result = unsafe { libc::ioctl(inotify.as_raw_fd(), SET_NEXT_WATCH, libc::c_long::from(number)) };
+    let result =
+        unsafe { libc::ioctl(inotify.as_raw_fd(), SET_NEXT_WATCH, libc::c_long::from(number)) };
     nix::errno::Errno::result(result)?;
     Ok(())
 }
@@ -56,7 +58,8 @@ pub fn set_next_watch(inotify: BorrowedFd<'_>, number: i32) -> io::Result<()> {
 /// `SIOCOUTQ`).
 pub fn unacknowledged_bytes(socket: BorrowedFd<'_>) -> io::Result<libc::c_int> {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: `bytes` outlives the call, and the kernel writes one int. `SIOCOUTQ` has the value of `TIOCOUTQ`.
+    // SAFETY: `bytes` outlives the call, and the kernel writes one int. `SIOCOUTQ` has the value of
+    // `TIOCOUTQ`.
     let done = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     if done == 0 { Ok(bytes) } else { Err(io::Error::last_os_error()) }
 }

@@ -10,7 +10,8 @@ use rustix::process::{Pid, setpriority_process};
 
 /// Maximum number of threads that work on one container.
 pub const THREADS_MAX: usize = 8;
-/// The nice value of threads that CRIU waits for. It leaves a tenth of a shared CPU to the rest of the agent.
+/// The nice value of threads that CRIU waits for. It leaves a tenth of a shared CPU to the rest of
+/// the agent.
 const URGENT_NICE: i32 = -10;
 /// Stands for the calling thread in [`raise_priority`].
 pub const THIS_THREAD: i32 = 0;
@@ -31,19 +32,22 @@ impl<T: Send + 'static> BackgroundJob<T> {
     }
 }
 
-/// Lets a thread, and those that it starts, run ahead of the ones that send memory and files: CRIU's steps depend on each
-/// other, and leave those threads time later. A failure only slows down the freeze.
+/// Lets a thread, and those that it starts, run ahead of the ones that send memory and files:
+/// CRIU's steps depend on each other, and leave those threads time later. A failure only slows down
+/// the freeze.
 pub fn raise_priority(tid: i32) {
     let _unchanged = setpriority_process(Pid::from_raw(tid), URGENT_NICE);
 }
 
-/// Calls `work` for each item, on this thread and on up to one more per further CPU. Returns the results in item order.
+/// Calls `work` for each item, on this thread and on up to one more per further CPU. Returns the
+/// results in item order.
 pub fn map_in_parallel<T: Send, R: Send>(
     items: impl IntoIterator<Item = T, IntoIter: ExactSizeIterator + Send>,
     work: impl Fn(T) -> R + Sync,
 ) -> Vec<R> {
     static CPUS: OnceLock<usize> = OnceLock::new();
-    let cpus = *CPUS.get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX));
+    let cpus = *CPUS
+        .get_or_init(|| thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX));
     let items = items.into_iter();
     let threads = items.len().min(cpus);
     let pending = Mutex::new(items.enumerate());

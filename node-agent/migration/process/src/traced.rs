@@ -1,8 +1,9 @@
 //! Waits until no process outside a container is ptracing the container's processes.
 //!
-//! CRIU outlives the agent that started it and keeps tracing the container's threads until it notices that
-//! the agent is gone. On detaching, it refreezes the cgroup, because it found it frozen. A restarted agent
-//! must wait for that before thawing the container (see [`crate::freezer`]).
+//! CRIU outlives the agent that started it and keeps tracing the container's threads until it
+//! notices that the agent is gone. On detaching, it refreezes the cgroup, because it found it
+//! frozen. A restarted agent must wait for that before thawing the container (see
+//! [`crate::freezer`]).
 
 use std::fs;
 use std::path::Path;
@@ -23,7 +24,8 @@ pub enum TracedError {
     List(#[source] FreezerError),
     /// A process outside the container is still tracing one of the container's threads.
     #[error(
-        "timed out after {waited_ms} ms waiting for tracer {tracer} to detach from container process {pid}"
+        "timed out after {waited_ms} ms waiting for tracer {tracer} to detach from container \
+         process {pid}"
     )]
     StillTraced { pid: i32, tracer: i32, waited_ms: u128 },
 }
@@ -37,10 +39,15 @@ pub fn wait_untraced(freezer: &Freezer, timeout: Duration) -> Result<(), TracedE
     loop {
         let pids = freezer.pids().map_err(TracedError::List)?;
         let outside = |tracer: &i32| !pids.contains(tracer);
-        let held = pids.iter().find_map(|pid| Some((*pid, tracers(*pid).into_iter().find(outside)?)));
+        let held =
+            pids.iter().find_map(|pid| Some((*pid, tracers(*pid).into_iter().find(outside)?)));
         let Some((pid, tracer)) = held else { return Ok(()) };
         if started.elapsed() > timeout {
-            return Err(TracedError::StillTraced { pid, tracer, waited_ms: started.elapsed().as_millis() });
+            return Err(TracedError::StillTraced {
+                pid,
+                tracer,
+                waited_ms: started.elapsed().as_millis(),
+            });
         }
         thread::sleep(POLL_INTERVAL);
     }

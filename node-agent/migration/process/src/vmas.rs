@@ -1,13 +1,13 @@
 //! Lists a process's memory mappings (VMAs) and their flags without walking its page tables.
 //!
-//! CRIU reads `/proc/PID/smaps` only for the `VmFlags` line of each mapping. To produce the other lines, the
-//! kernel visits every page, which adds 30 to 50 ms of freeze time per GiB. `/proc/PID/maps` is cheap and has
-//! everything except the flags. This module reads the flags from the kernel's VMA list with a BPF iterator
-//! and appends them to the lines of `maps`.
+//! CRIU reads `/proc/PID/smaps` only for the `VmFlags` line of each mapping. To produce the other
+//! lines, the kernel visits every page, which adds 30 to 50 ms of freeze time per GiB.
+//! `/proc/PID/maps` is cheap and has everything except the flags. This module reads the flags from
+//! the kernel's VMA list with a BPF iterator and appends them to the lines of `maps`.
 //!
-//! Flag names aren't a stable kernel interface, so the result is first checked against this process's real
-//! `smaps`. In case of any doubt (no BPF, an unknown flag, mismatched mappings), this module returns an error
-//! and CRIU reads the real file.
+//! Flag names aren't a stable kernel interface, so the result is first checked against this
+//! process's real `smaps`. In case of any doubt (no BPF, an unknown flag, mismatched mappings),
+//! this module returns an error and CRIU reads the real file.
 
 use std::fs;
 use std::io;
@@ -17,16 +17,18 @@ pub mod btf;
 mod flags;
 mod walk;
 
-use crate::bounded;
 pub use flags::VM_FLAG_NAMES;
 pub use walk::Vma;
 use walk::VmaWalker;
 
-/// The only mapping in `maps` that is missing from the process's VMA list, because it belongs to the kernel.
+use crate::bounded;
+
+/// The only mapping in `maps` that is missing from the process's VMA list, because it belongs to
+/// the kernel.
 const VSYSCALL: &str = "[vsyscall]";
 
-/// Loads and self-tests the BPF iterator that lists memory mappings. This is slow the first time, so call it
-/// before a container is frozen.
+/// Loads and self-tests the BPF iterator that lists memory mappings. This is slow the first time,
+/// so call it before a container is frozen.
 pub fn prepare() {
     walker();
 }
@@ -37,7 +39,8 @@ pub fn smaps(pid: i32) -> io::Result<String> {
     compose(pid, walker)
 }
 
-/// Lists a process's mappings without file names, which account for most of the cost of reading `maps`.
+/// Lists a process's mappings without file names, which account for most of the cost of reading
+/// `maps`.
 pub fn list(pid: i32) -> io::Result<Vec<Vma>> {
     walker().ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))?.walk(pid)
 }
@@ -51,7 +54,8 @@ pub fn list_files(pid: i32) -> io::Result<Vec<Vma>> {
 
 fn walker() -> Option<&'static VmaWalker> {
     static HAS_PASSED: OnceLock<bool> = OnceLock::new();
-    untested_walker().filter(|walker| *HAS_PASSED.get_or_init(|| self_test(walker).unwrap_or(false)))
+    untested_walker()
+        .filter(|walker| *HAS_PASSED.get_or_init(|| self_test(walker).unwrap_or(false)))
 }
 
 fn untested_walker() -> Option<&'static VmaWalker> {
@@ -75,8 +79,8 @@ fn compose(pid: i32, walker: &VmaWalker) -> io::Result<String> {
     if mappings.next().is_some() { Err(mismatch_error()) } else { Ok(text) }
 }
 
-/// Returns whether the synthesized `smaps` of this process matches the kernel's. Retries, because other
-/// threads may change the mappings concurrently.
+/// Returns whether the synthesized `smaps` of this process matches the kernel's. Retries, because
+/// other threads may change the mappings concurrently.
 fn self_test(walker: &VmaWalker) -> io::Result<bool> {
     let me = std::process::id().cast_signed();
     for _ in 0..5 {

@@ -46,10 +46,16 @@ pub(super) struct DumpReport {
 impl ContainerDump {
     pub(super) fn start(criu: &Criu, spec: &DumpSpec) -> Result<Self, DumpError> {
         let directories = Directories::open(spec)?;
-        let session =
-            launch(criu, spec, &directories).map_err(|cause| DumpError::Criu { init: spec.init, cause })?;
+        let session = launch(criu, spec, &directories)
+            .map_err(|cause| DumpError::Criu { init: spec.init, cause })?;
 
-        Ok(Self { spec: spec.clone(), session, exec_lock: None, is_frozen: false, _directories: directories })
+        Ok(Self {
+            spec: spec.clone(),
+            session,
+            exec_lock: None,
+            is_frozen: false,
+            _directories: directories,
+        })
     }
 
     pub(super) fn init(&self) -> i32 {
@@ -70,9 +76,10 @@ impl ContainerDump {
 
     pub(super) fn dump(&mut self, excluded: &ExcludedMemory) -> Result<DumpReport, DumpError> {
         if self.exec_lock.is_none() {
-            return Err(
-                HookRefusal::because("an exec command is starting in the container; try again").into()
-            );
+            return Err(HookRefusal::because(
+                "an exec command is starting in the container; try again",
+            )
+            .into());
         }
         escaped::check(&self.spec.freezer)?;
 

@@ -18,13 +18,14 @@ use dray_process::threads::raise_priority;
 /// The name of CRIU's log within the log directory.
 const DUMP_LOG_FILE: &str = "dump.log";
 
-/// Name and contents of the CRIU config file for options that RPC cannot set. By default, CRIU looks for a
-/// build ID in the first page of each open file, which needs a disk read if the page is not cached
-/// (`O_DIRECT`): that added 30 ms of freeze time for a database with 50 files. Validating the size is enough,
-/// because the target node has the same container image and receives all other files with the task.
+/// Name and contents of the CRIU config file for options that RPC cannot set. By default, CRIU
+/// looks for a build ID in the first page of each open file, which needs a disk read if the page is
+/// not cached (`O_DIRECT`): that added 30 ms of freeze time for a database with 50 files.
+/// Validating the size is enough, because the target node has the same container image and receives
+/// all other files with the task.
 ///
-/// The preflight check limits the size of deleted files. Without `FIEMAP`, CRIU looks for their data with lseek(2), where
-/// those that were pre-copied are hidden from it.
+/// The preflight check limits the size of deleted files. Without `FIEMAP`, CRIU looks for their
+/// data with lseek(2), where those that were pre-copied are hidden from it.
 const CRIU_CONFIG: (&str, &str) =
     ("criu.conf", "file-validation filesize\nghost-limit 65536G\nno-ghost-fiemap\n");
 
@@ -69,7 +70,9 @@ fn environment(spec: &DumpSpec, view: &MountView) -> Result<CriuEnvironment, OsE
         .expose_namespaces(spec.init, &links)
         .path_context("link the container's namespaces in", &links)?;
     if view.is_chrooted() {
-        environment.hide_chroot(spec.init, view).context("hide the init process's root directory")?;
+        environment
+            .hide_chroot(spec.init, view)
+            .context("hide the init process's root directory")?;
     }
 
     Ok(environment)
@@ -92,13 +95,18 @@ fn request(spec: &DumpSpec, directories: &Directories) -> Result<CriuRequest, Os
         tcp_established: Some(true),
         irmap_scan_paths: watches::paths(&view.root(), &spec.freezer),
         config_file: Some(config.display().to_string()),
-        ..CriuOptions::common(images.as_raw_fd(), logs.as_raw_fd(), DUMP_LOG_FILE, spec.log_level.number())
+        ..CriuOptions::common(
+            images.as_raw_fd(),
+            logs.as_raw_fd(),
+            DUMP_LOG_FILE,
+            spec.log_level.number(),
+        )
     };
     Ok(CriuRequest { options: Some(options), ..CriuRequest::of(Kind::Dump) })
 }
 
-/// Returns CRIU's `--external` argument for a PID namespace that belongs to another container, if the dumped
-/// container shares one.
+/// Returns CRIU's `--external` argument for a PID namespace that belongs to another container, if
+/// the dumped container shares one.
 fn shared_pids(spec: &DumpSpec) -> Result<Option<String>, OsError> {
     if spec.shares != Some(SharedNamespaces::Processes) {
         return Ok(None);

@@ -1,4 +1,5 @@
-//! Hands a container's pre-copied deleted files to CRIU, and does for them what CRIU does for those that it creates.
+//! Hands a container's pre-copied deleted files to CRIU, and does for them what CRIU does for those
+//! that it creates.
 
 use std::fs::{self, File, FileTimes};
 use std::io;
@@ -7,31 +8,41 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use super::memfds::set_attributes;
-use super::{RestoreError, RestoreSpec};
 use dray_criu::ghosts::{self, Ghost};
 use dray_criu::memfds::MemfdAttributes;
 use dray_linux::error::OsContext;
 use dray_memory::pages::{MemfdKind, ReceivedMemfd};
 
-/// Patches the images, which are validated afterwards. Each deleted file is in the root of its mount under a temporary
-/// name, which this removes.
-pub(super) fn hand_over(spec: &RestoreSpec, received: &[ReceivedMemfd]) -> Result<(), RestoreError> {
-    let has_deleted = received.iter().any(|file| matches!(file.origin.kind, MemfdKind::Deleted { .. }));
+use super::memfds::set_attributes;
+use super::{RestoreError, RestoreSpec};
+
+/// Patches the images, which are validated afterwards. Each deleted file is in the root of its
+/// mount under a temporary name, which this removes.
+pub(super) fn hand_over(
+    spec: &RestoreSpec,
+    received: &[ReceivedMemfd],
+) -> Result<(), RestoreError> {
+    let has_deleted =
+        received.iter().any(|file| matches!(file.origin.kind, MemfdKind::Deleted { .. }));
     let ghosts = if has_deleted { ghosts::list(&spec.images)? } else { Vec::new() };
     for ReceivedMemfd { origin, .. } in received {
         let MemfdKind::Deleted { mount } = &origin.kind else { continue };
-        let staged =
-            spec.mounts.iter().find(|other| other.path == *mount).map_or(&spec.root, |other| &other.source);
+        let staged = spec
+            .mounts
+            .iter()
+            .find(|other| other.path == *mount)
+            .map_or(&spec.root, |other| &other.source);
         let name = origin.stand_in();
         let id = [origin.device, origin.inode];
         let file = staged.join(&name);
         // CRIU makes a ghost for each use of a file whose inode number has more than 32 bits.
         let same = ghosts.iter().filter(|ghost| ghost.id == id);
         for (ghost, size) in same.filter_map(|ghost| Some((ghost, ghost.size?))) {
-            complete(&file, ghost, size, spec).context("set the size, owner and times of a deleted file")?;
+            complete(&file, ghost, size, spec)
+                .context("set the size, owner and times of a deleted file")?;
             for suffix in ghosts::use_stand_ins(&spec.images, ghost, &mount.join(&name))? {
-                fs::hard_link(&file, staged.join(format!("{name}{suffix}"))).path_context("link", &file)?;
+                fs::hard_link(&file, staged.join(format!("{name}{suffix}")))
+                    .path_context("link", &file)?;
             }
         }
         fs::remove_file(&file).path_context("remove", &file)?;
@@ -44,7 +55,8 @@ fn complete(path: &Path, ghost: &Ghost, size: u64, spec: &RestoreSpec) -> io::Re
     let Ghost { uid, gid, mode, times, .. } = *ghost;
     set_attributes(file.as_fd(), MemfdAttributes { uid, gid, mode, size, seals: 0 }, spec)?;
     let [accessed, modified] = times.map(|[seconds, microseconds]| {
-        let since = Duration::from_secs(seconds).saturating_add(Duration::from_micros(microseconds));
+        let since =
+            Duration::from_secs(seconds).saturating_add(Duration::from_micros(microseconds));
         SystemTime::UNIX_EPOCH.checked_add(since).unwrap_or(SystemTime::UNIX_EPOCH)
     });
     file.set_times(FileTimes::new().set_accessed(accessed).set_modified(modified))

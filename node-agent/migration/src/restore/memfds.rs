@@ -1,41 +1,49 @@
-//! Hands a container's pre-copied memfds to CRIU, and does for them what CRIU does for those that it creates.
+//! Hands a container's pre-copied memfds to CRIU, and does for them what CRIU does for those that
+//! it creates.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
-use rustix::fs::{Gid, Mode, SealFlags, Uid, fchmod, fchown, fcntl_add_seals, ftruncate};
-
-use super::{RestoreError, RestoreSpec};
 use dray_criu::memfds::{MemfdAttributes, inherit_key, make_external, memfd_key};
 use dray_criu::rpc::InheritFd;
 use dray_linux::error::OsContext;
 use dray_memory::pages::{MemfdKind, ReceivedMemfd};
 use dray_process::inject::inject_syscalls;
+use rustix::fs::{Gid, Mode, SealFlags, Uid, fchmod, fchown, fcntl_add_seals, ftruncate};
 
-/// The seals of the memfds. They are added once all mappings exist, because they may forbid writable ones.
+use super::{RestoreError, RestoreSpec};
+
+/// The seals of the memfds. They are added once all mappings exist, because they may forbid
+/// writable ones.
 #[derive(Debug, Default)]
 pub(super) struct PendingSeals(Vec<(OwnedFd, SealFlags)>);
 
-/// Patches the validated images, and gives the waiting CRIU a descriptor of each memfd that they use.
+/// Patches the validated images, and gives the waiting CRIU a descriptor of each memfd that they
+/// use.
 pub(super) fn hand_over(
     spec: &RestoreSpec,
     criu: i32,
     memfds: Vec<ReceivedMemfd>,
 ) -> Result<(Vec<InheritFd>, PendingSeals), RestoreError> {
-    let in_memory = memfds.into_iter().filter(|memfd| matches!(memfd.origin.kind, MemfdKind::Memory { .. }));
+    let in_memory =
+        memfds.into_iter().filter(|memfd| matches!(memfd.origin.kind, MemfdKind::Memory { .. }));
     let (keys, files): (Vec<_>, Vec<_>) = in_memory
-        .map(|ReceivedMemfd { origin, file }| (memfd_key(origin.inode, origin.huge_page_bytes() > 0), file))
+        .map(|ReceivedMemfd { origin, file }| {
+            (memfd_key(origin.inode, origin.huge_page_bytes() > 0), file)
+        })
         .unzip();
     let mut used = make_external(&spec.images, &keys)?;
     let mut inherited = Vec::new();
     let mut seals = PendingSeals::default();
     for (key, file) in keys.into_iter().zip(files) {
         let Some(attributes) = used.remove(&key) else { continue };
-        set_attributes(file.as_fd(), attributes, spec).context("set the size and owner of a memfd")?;
+        set_attributes(file.as_fd(), attributes, spec)
+            .context("set the size and owner of a memfd")?;
         let fd = inject_syscalls(criu, |session| {
             let fd = session.install_fd(file.as_fd())?;
             // CRIU's wrapper script may not have called exec yet.
-            let arguments = [fd, libc::F_SETFD, 0, 0, 0, 0].map(|number| number.cast_unsigned().into());
+            let arguments =
+                [fd, libc::F_SETFD, 0, 0, 0, 0].map(|number| number.cast_unsigned().into());
             session.syscall(libc::SYS_fcntl, arguments).map(|_| fd)
         });
         inherited.push(InheritFd { key: inherit_key(key), fd: fd.map_err(RestoreError::Memfd)? });

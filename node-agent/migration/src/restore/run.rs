@@ -4,11 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{Id, WaitPidFlag, waitid};
-use nix::unistd::Pid;
-
-use super::{RestoreError, RestorePhases, RestoredContainer};
 use dray_criu::join::NamespaceJoiner;
 use dray_criu::session::{CriuEvent, CriuNotification, CriuSessionError, HookRefusal, HookResult};
 use dray_criu::{SharedNamespaces, refusal};
@@ -21,9 +16,14 @@ use dray_inspect::validation::AddedRestriction;
 use dray_inspect::verify::{RestoreVerifier, SnapshotLoader, VerifyError};
 use dray_linux::error::OsContext;
 use dray_process::freezer::{FREEZE_TIMEOUT, Freezer};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
+use nix::unistd::Pid;
 
-/// What a restore learns from the dump's manifest and from validating the CRIU images, before CRIU reads
-/// them.
+use super::{RestoreError, RestorePhases, RestoredContainer};
+
+/// What a restore learns from the dump's manifest and from validating the CRIU images, before CRIU
+/// reads them.
 pub(super) struct RestoreInputs {
     /// The file locks that the container's processes held when they were dumped.
     pub(super) locks: Vec<HeldLock>,
@@ -57,8 +57,8 @@ pub(super) struct RestoreRun<'a> {
 }
 
 impl<'a> RestoreRun<'a> {
-    /// Starts tracking a CRIU restore. `main` is the init PID of the container whose namespaces the restored
-    /// container shares.
+    /// Starts tracking a CRIU restore. `main` is the init PID of the container whose namespaces the
+    /// restored container shares.
     pub(super) fn new(
         spec: &'a RestoreSpec,
         inputs: RestoreInputs,
@@ -83,8 +83,8 @@ impl<'a> RestoreRun<'a> {
         }
     }
 
-    /// Finishes the restore with CRIU's final result. If CRIU failed before the container was thawed, kills
-    /// the container.
+    /// Finishes the restore with CRIU's final result. If CRIU failed before the container was
+    /// thawed, kills the container.
     pub(super) fn finish(
         mut self,
         result: Result<(), CriuSessionError>,
@@ -137,9 +137,9 @@ impl<'a> RestoreRun<'a> {
                 self.phases.held = self.lap();
                 result
             }
-            CriuEvent::PreResume => {
-                (self.hook)(notification).and_then(|()| self.freeze()).inspect_err(|_| self.kill_with_criu())
-            }
+            CriuEvent::PreResume => (self.hook)(notification)
+                .and_then(|()| self.freeze())
+                .inspect_err(|_| self.kill_with_criu()),
             CriuEvent::PostResume => {
                 let result = self.verify().and_then(|()| (self.hook)(notification));
                 let held = self.lap();
@@ -151,20 +151,26 @@ impl<'a> RestoreRun<'a> {
     }
 
     fn freezer(&self) -> Result<Freezer, HookRefusal> {
-        let found =
-            self.spec.cgroups.iter().filter_map(|dir| Freezer::at(dir).ok()).min_by_key(Freezer::is_unified);
+        let found = self
+            .spec
+            .cgroups
+            .iter()
+            .filter_map(|dir| Freezer::at(dir).ok())
+            .min_by_key(Freezer::is_unified);
         found.ok_or_else(|| HookRefusal::because("the container's cgroups have no freezer"))
     }
 
     fn init(&self) -> Result<i32, HookRefusal> {
-        self.init.ok_or_else(|| HookRefusal::because("CRIU did not report the PID of the restored init"))
+        self.init
+            .ok_or_else(|| HookRefusal::because("CRIU did not report the PID of the restored init"))
     }
 
     /// Loads the expected state against which the restored container is verified.
     fn load_expected(&mut self) -> HookResult {
         let init = self.init()?;
         let freezer = self.freezer()?;
-        let expected = self.snapshot_loader.take().map(|loader| loader.finish(init, &freezer, self.spec));
+        let expected =
+            self.snapshot_loader.take().map(|loader| loader.finish(init, &freezer, self.spec));
         self.expected = expected.transpose().map_err(|error| refusal(&error))?;
         Ok(())
     }
@@ -189,14 +195,14 @@ impl<'a> RestoreRun<'a> {
         Ok(())
     }
 
-    /// Kills the restored container, which CRIU no longer does itself when a hook aborts the restore after
-    /// `post-restore`. If this fails, the container stays frozen.
+    /// Kills the restored container, which CRIU no longer does itself when a hook aborts the
+    /// restore after `post-restore`. If this fails, the container stays frozen.
     fn kill_all(&self) {
         let _frozen = self.freezer().map(|freezer| freezer.kill_all());
     }
 
-    /// Kills the restored container and CRIU. At `pre-resume`, CRIU ignores a hook's error and would wait
-    /// forever for the killed processes.
+    /// Kills the restored container and CRIU. At `pre-resume`, CRIU ignores a hook's error and
+    /// would wait forever for the killed processes.
     fn kill_with_criu(&self) {
         self.kill_all();
         let _ended = kill(Pid::from_raw(self.criu), Signal::SIGKILL);
@@ -208,7 +214,9 @@ impl<'a> RestoreRun<'a> {
         if *event == CriuEvent::PreRestore {
             self.joiner = Some(NamespaceJoiner::start(self.criu, main, shares)?);
         }
-        self.joiner.take_if(|_| *event == CriuEvent::SetupNamespaces).map_or(Ok(()), NamespaceJoiner::finish)
+        self.joiner
+            .take_if(|_| *event == CriuEvent::SetupNamespaces)
+            .map_or(Ok(()), NamespaceJoiner::finish)
     }
 
     /// Corrects the terminals and zombies while CRIU creates the processes.
@@ -216,8 +224,8 @@ impl<'a> RestoreRun<'a> {
         let RestoreInputs { terminals, zombies, .. } = &self.inputs;
 
         if *event == CriuEvent::PostSetupNamespaces {
-            self.tracer =
-                RestoreTracer::start(self.init()?, terminals, zombies).map_err(|error| refusal(&error))?;
+            self.tracer = RestoreTracer::start(self.init()?, terminals, zombies)
+                .map_err(|error| refusal(&error))?;
         }
         if let Some(tracer) = self.tracer.take_if(|_| *event == CriuEvent::PostRestore) {
             tracer.finish(terminals, &self.freezer()?).map_err(|error| refusal(&error))?;
@@ -226,8 +234,8 @@ impl<'a> RestoreRun<'a> {
         Ok(())
     }
 
-    /// Makes the processes reacquire the file locks that CRIU lost. At `post-restore`, none of them has run
-    /// yet, and CRIU no longer closes any of their files.
+    /// Makes the processes reacquire the file locks that CRIU lost. At `post-restore`, none of them
+    /// has run yet, and CRIU no longer closes any of their files.
     fn reacquire_locks(&self) -> HookResult {
         if self.inputs.locks.is_empty() {
             return Ok(());
@@ -235,8 +243,8 @@ impl<'a> RestoreRun<'a> {
         locks::reacquire_lost(&self.inputs.locks, &self.freezer()?).map_err(|error| refusal(&error))
     }
 
-    /// Places the restored init in the container's cgroups. It has no children yet, so those that CRIU
-    /// creates later inherit the cgroups.
+    /// Places the restored init in the container's cgroups. It has no children yet, so those that
+    /// CRIU creates later inherit the cgroups.
     fn enter_cgroups(&mut self) -> HookResult {
         let init = self.init()?;
         let freezer = self.freezer()?;
@@ -256,10 +264,13 @@ impl<'a> RestoreRun<'a> {
     }
 }
 
-/// Kills the restored init process after CRIU was killed, because init is now our child and would wait
-/// forever. Checks that it is our child first: if CRIU already reaped it, its PID may have been reused.
+/// Kills the restored init process after CRIU was killed, because init is now our child and would
+/// wait forever. Checks that it is our child first: if CRIU already reaped it, its PID may have
+/// been reused.
 fn kill_orphan(cause: &CriuSessionError, init: Option<i32>) {
-    let (CriuSessionError::Exited { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else { return };
+    let (CriuSessionError::Exited { .. }, Some(init)) = (cause, init.map(Pid::from_raw)) else {
+        return;
+    };
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     if waitid(Id::Pid(init), flags).is_ok() {
         // Init may already have died together with CRIU.

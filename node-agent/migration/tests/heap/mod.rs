@@ -23,7 +23,8 @@ unsafe impl GlobalAlloc for Heap {
 
     unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
         check();
-        // SAFETY: the caller upholds the contract of `dealloc`, and `memory` was allocated by `System`.
+        // SAFETY: the caller upholds the contract of `dealloc`, and `memory` was allocated by
+        // `System`.
         unsafe { System.dealloc(memory, layout) }
     }
 }

@@ -6,8 +6,8 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::ptr::{NonNull, null_mut};
 
-/// A shared mapping of a file's content at the time it was mapped. The file must not be truncated while it is
-/// mapped.
+/// A shared mapping of a file's content at the time it was mapped. The file must not be truncated
+/// while it is mapped.
 pub(crate) struct Mapping {
     at: NonNull<u8>,
     length: usize,
@@ -21,8 +21,11 @@ impl Mapping {
         let file = File::options().read(true).write(true).open(path).ok()?;
         let length = usize::try_from(file.metadata().ok()?.len()).ok()?;
         let access = libc::PROT_READ | libc::PROT_WRITE;
-        // SAFETY: a new mapping at an address that the kernel chooses touches no memory that is in use.
-        let at = unsafe { libc::mmap(null_mut(), length, access, libc::MAP_SHARED, file.as_raw_fd(), 0) };
+        // SAFETY: a new mapping at an address that the kernel chooses touches no memory that is in
+        // use.
+        let at = unsafe {
+            libc::mmap(null_mut(), length, access, libc::MAP_SHARED, file.as_raw_fd(), 0)
+        };
         (at != libc::MAP_FAILED).then_some(Self { at: NonNull::new(at.cast())?, length })
     }
 

@@ -20,7 +20,8 @@ pub(crate) fn contents(pid: i32) -> BTreeMap<u64, Vec<u8>> {
     present(pid, &private_memory(pid)).into_iter().flat_map(pages).map(read).collect()
 }
 
-/// Stores the private memory of host PID `pid` under container PID `process`, and returns its mappings.
+/// Stores the private memory of host PID `pid` under container PID `process`, and returns its
+/// mappings.
 pub(crate) fn take(pid: i32, process: u32, store: &mut PageStore) -> Ranges {
     let mappings = private_memory(pid);
     let memory = File::open(format!("/proc/{pid}/mem")).expect("memory");
@@ -55,8 +56,8 @@ fn private_memory(pid: i32) -> Ranges {
     maps.lines().filter_map(span).collect()
 }
 
-/// Returns the present pages according to proc_pid_pagemap(5), in ranges of at most 1 MiB. Guard pages
-/// (bit 58) are excluded.
+/// Returns the present pages according to proc_pid_pagemap(5), in ranges of at most 1 MiB. Guard
+/// pages (bit 58) are excluded.
 fn present(pid: i32, mappings: &Ranges) -> Vec<Span> {
     let pagemap = File::open(format!("/proc/{pid}/pagemap")).expect("page map");
     let mut found = Ranges::new();

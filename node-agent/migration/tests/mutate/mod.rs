@@ -1,4 +1,5 @@
-//! A test process that randomly writes, maps, unmaps, remaps and protects its memory, and forks and execs.
+//! A test process that randomly writes, maps, unmaps, remaps and protects its memory, and forks and
+//! execs.
 #![expect(unsafe_code, reason = "mapping and unmapping memory has no safe wrapper")]
 
 use std::ffi::c_void;
@@ -44,14 +45,15 @@ pub fn run(ready: impl FnOnce()) -> ! {
     unreachable!("the mutator never returns")
 }
 
-/// Maps 64 pages, writes the first 32, and then executes commands from stdin: `write N`, `drop N` or
-/// `read N`.
+/// Maps 64 pages, writes the first 32, and then executes commands from stdin: `write N`, `drop N`
+/// or `read N`.
 pub fn run_commands(report: impl Fn(&str)) {
     let access = ProtFlags::READ | ProtFlags::WRITE;
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
     let start = unsafe { mmap_anonymous(ptr::null_mut(), 64 * PAGE, access, MapFlags::PRIVATE) };
     let mut own = Mutator::new(1);
-    let mapping = Mapping { start: start.expect("mmap").addr(), pages: 64, writable: true, pages_max: 64 };
+    let mapping =
+        Mapping { start: start.expect("mmap").addr(), pages: 64, writable: true, pages_max: 64 };
     own.mappings.push(mapping);
     let touch = |page: usize, write: bool| {
         let at = ptr::with_exposed_provenance_mut::<u8>(mapping.start + page * PAGE);
@@ -135,13 +137,17 @@ impl Mutator {
     }
 
     fn map(&mut self) {
-        let file =
-            self.random.random_ratio(1, 4).then(|| File::open("/proc/self/exe").expect("the test binary"));
-        // Accessing a mapping past the end of its file raises SIGBUS, and a stripped test binary is small.
-        let file_pages = file
-            .as_ref()
-            .map(|file| usize::try_from(file.metadata().expect("a size").len()).expect("a size") / PAGE);
-        let pages_max = file_pages.map_or(usize::MAX, |pages| pages - 100).min(MAPPING_PAGES_MAX + 100);
+        let file = self
+            .random
+            .random_ratio(1, 4)
+            .then(|| File::open("/proc/self/exe").expect("the test binary"));
+        // Accessing a mapping past the end of its file raises SIGBUS, and a stripped test binary is
+        // small.
+        let file_pages = file.as_ref().map(|file| {
+            usize::try_from(file.metadata().expect("a size").len()).expect("a size") / PAGE
+        });
+        let pages_max =
+            file_pages.map_or(usize::MAX, |pages| pages - 100).min(MAPPING_PAGES_MAX + 100);
         let pages = if self.random.random_ratio(1, 10) {
             MAPPING_PAGES_MAX.min(pages_max)
         } else {
@@ -160,7 +166,8 @@ impl Mutator {
                 None => mmap_anonymous(hint, length, access, MapFlags::PRIVATE),
             }
         };
-        let mapping = Mapping { start: start.expect("mmap").addr(), pages, writable: true, pages_max };
+        let mapping =
+            Mapping { start: start.expect("mmap").addr(), pages, writable: true, pages_max };
         if pages == MAPPING_PAGES_MAX && self.random.random() {
             self.advise(mapping, 0..pages, Advice::LinuxHugepage);
         }
@@ -183,7 +190,9 @@ impl Mutator {
             let word: u64 = if zeros { 0 } else { self.random.next_u64() };
             let offset = page * PAGE + self.random.random_range(0..PAGE / 8) * 8;
             // SAFETY: the address is within a writable mapping that this thread owns exclusively.
-            unsafe { ptr::with_exposed_provenance_mut::<u64>(mapping.start + offset).write_volatile(word) };
+            unsafe {
+                ptr::with_exposed_provenance_mut::<u64>(mapping.start + offset).write_volatile(word)
+            };
         }
     }
 
@@ -206,8 +215,8 @@ impl Mutator {
 
     fn advise(&self, mapping: Mapping, pages: std::ops::Range<usize>, advice: Advice) {
         let start = ptr::with_exposed_provenance_mut(mapping.start + pages.start * PAGE);
-        // SAFETY: the range is within a mapping that this thread owns, and nothing relies on its content. The
-        // call fails for locked memory.
+        // SAFETY: the range is within a mapping that this thread owns, and nothing relies on its
+        // content. The call fails for locked memory.
         let _refused = unsafe { madvise(start, pages.len() * PAGE, advice) };
     }
 
@@ -216,8 +225,8 @@ impl Mutator {
         let mapping = self.mappings.swap_remove(at);
         let kept = self.random.random_range(0..mapping.pages);
         let start = ptr::with_exposed_provenance_mut(mapping.start + kept * PAGE);
-        // SAFETY: the range is part of a mapping that this thread owns, and only the remainder is used
-        // afterwards.
+        // SAFETY: the range is part of a mapping that this thread owns, and only the remainder is
+        // used afterwards.
         unsafe { munmap(start, (mapping.pages - kept) * PAGE) }.expect("munmap");
         if kept > 0 {
             self.mappings.push(Mapping { pages: kept, ..mapping });
@@ -229,7 +238,8 @@ impl Mutator {
         let pages = (mapping.pages + self.random.random_range(1..20)).min(mapping.pages_max);
         let start = ptr::with_exposed_provenance_mut::<c_void>(mapping.start);
         // SAFETY: this thread owns the mapping, and uses only its new address afterwards.
-        let moved = unsafe { mremap(start, mapping.pages * PAGE, pages * PAGE, MremapFlags::MAYMOVE) };
+        let moved =
+            unsafe { mremap(start, mapping.pages * PAGE, pages * PAGE, MremapFlags::MAYMOVE) };
         // mremap fails if the range has been split into several VMAs.
         if let Ok(start) = moved {
             self.mappings[at] = Mapping { start: start.addr(), pages, ..mapping };
@@ -257,9 +267,11 @@ impl Mutator {
             // SAFETY: locking changes no content.
             let _refused = unsafe { mlock(start, mapping.pages * PAGE) };
         } else if mapping.pages > 1 {
-            let last = ptr::with_exposed_provenance_mut::<c_void>(mapping.start + (mapping.pages - 1) * PAGE);
-            // SAFETY: this is the last page of a mapping that this thread owns. It is never accessed or
-            // unmapped again.
+            let last = ptr::with_exposed_provenance_mut::<c_void>(
+                mapping.start + (mapping.pages - 1) * PAGE,
+            );
+            // SAFETY: this is the last page of a mapping that this thread owns. It is never
+            // accessed or unmapped again.
             unsafe { libc::madvise(last, PAGE, GUARD) };
             self.mappings[at].pages -= 1;
         }
@@ -274,8 +286,8 @@ impl Mutator {
         self.heap.push(vec![self.random.random(); bytes]);
     }
 
-    /// At random: forks a short-lived child, spawns another binary with vfork, re-executes this process, or
-    /// does nothing.
+    /// At random: forks a short-lived child, spawns another binary with vfork, re-executes this
+    /// process, or does nothing.
     fn process(&mut self, seed: u64) {
         match self.random.random_range(0..12) {
             0 => drop(again(seed).exec_now()),
@@ -286,8 +298,8 @@ impl Mutator {
     }
 
     fn fork(&mut self, seed: u64) {
-        // SAFETY: the child only writes to this thread's mappings, makes syscalls, and exits without
-        // unwinding.
+        // SAFETY: the child only writes to this thread's mappings, makes syscalls, and exits
+        // without unwinding.
         match unsafe { libc::fork() } {
             0 => {
                 for _ in 0..200 {

@@ -8,17 +8,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use rustix::fs::{
-    CWD, FallocateFlags, FileType, Mode, RenameFlags, XattrFlags, fallocate, lremovexattr, lsetxattr,
-    makedev, mknodat, renameat_with,
+    CWD, FallocateFlags, FileType, Mode, RenameFlags, XattrFlags, fallocate, lremovexattr,
+    lsetxattr, makedev, mknodat, renameat_with,
 };
 
 use crate::mapping::Mapping;
 
-/// Major number for test device nodes, from the range for local use, which the kernel never assigns (devices.txt).
+/// Major number for test device nodes, from the range for local use, which the kernel never assigns
+/// (devices.txt).
 const UNUSED_MAJOR: u32 = 60;
 
-/// Applies random changes to a directory tree. Changes that fail, for example because a path is missing or
-/// has the wrong type, are skipped.
+/// Applies random changes to a directory tree. Changes that fail, for example because a path is
+/// missing or has the wrong type, are skipped.
 pub(crate) struct Mutator {
     root: PathBuf,
     seed: u64,
@@ -72,7 +73,9 @@ impl Mutator {
             13 | 14 => drop(fs::create_dir_all(path)),
             15 => drop(fs::remove_dir_all(path).and_then(|()| fs::create_dir(other))),
             16 => drop(symlink(["here", "nowhere", "a"][self.random(3) as usize], path)),
-            17 => drop(fs::set_permissions(path, Permissions::from_mode(self.random(0o10000) as u32))),
+            17 => {
+                drop(fs::set_permissions(path, Permissions::from_mode(self.random(0o10000) as u32)))
+            }
             18 => drop(lchown(path, Some(self.random(65536) as u32), Some(self.random(9) as u32))),
             19 => self.attribute(&path),
             20 => self.node(&path),

@@ -1,4 +1,5 @@
-//! Re-executes this test binary as a helper process, which tests control by lines on stdin and stdout.
+//! Re-executes this test binary as a helper process, which tests control by lines on stdin and
+//! stdout.
 
 use std::env;
 use std::fs;
@@ -58,11 +59,13 @@ impl TestProcess {
 
     /// Spawns an arbitrary command as a helper process.
     pub fn spawn(command: &mut Command) -> Self {
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn");
+        let mut child =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn");
         let output = BufReader::new(child.stdout.take().expect("piped stdout"));
         let (sender, lines) = channel();
         thread::spawn(move || {
-            // Only lines marked with "> " are for us. The rest is output of the child's test harness.
+            // Only lines marked with "> " are for us. The rest is output of the child's test
+            // harness.
             let marked = output.lines().map_while(Result::ok);
             let mut marked = marked.filter_map(|line| Some(line.split_once("> ")?.1.to_owned()));
             marked.try_for_each(|line| sender.send(line))
@@ -87,7 +90,9 @@ impl TestProcess {
 
     pub fn send_line(&mut self, line: &str) {
         let stdin = self.child.stdin.as_mut().expect("piped stdin");
-        writeln!(stdin, "{line}").and_then(|()| stdin.flush()).expect("write to the helper process");
+        writeln!(stdin, "{line}")
+            .and_then(|()| stdin.flush())
+            .expect("write to the helper process");
     }
 }
 
@@ -105,7 +110,10 @@ impl Cgroup {
     pub fn make() -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let known = ["/sys/fs/cgroup/freezer", "/sys/fs/cgroup/unified", "/sys/fs/cgroup"];
-        let top = known.iter().find(|dir| Path::new(dir).join("cgroup.procs").exists()).expect("a freezer");
+        let top = known
+            .iter()
+            .find(|dir| Path::new(dir).join("cgroup.procs").exists())
+            .expect("a freezer");
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let dir = Path::new(top).join(format!("dray-program-{}-{number}", std::process::id()));
         fs::create_dir(&dir).expect("cgroup");

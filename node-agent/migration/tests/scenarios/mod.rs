@@ -16,9 +16,9 @@ pub(crate) const SCENARIO: &str = "DRAY_TEST_SCENARIO";
 const PAGE: usize = 4096;
 const MIB: usize = 1 << 20;
 
-/// Runs a scenario, and exits with 0 only if all memory content was correct. The scenario runs in a forked
-/// child so that its main thread is the one that waits, in a syscall that reads no memory and can safely be
-/// interrupted while the memory is gone.
+/// Runs a scenario, and exits with 0 only if all memory content was correct. The scenario runs in a
+/// forked child so that its main thread is the one that waits, in a syscall that reads no memory
+/// and can safely be interrupted while the memory is gone.
 pub(crate) fn run(scenario: &str) -> ! {
     if let Some(child) = forked() {
         reap(child);
@@ -53,8 +53,8 @@ fn play(scenario: &str) {
     }
 }
 
-/// Reports this process's PID and `children` to the test, and waits until the memory has been discarded and a
-/// pager attached.
+/// Reports this process's PID and `children` to the test, and waits until the memory has been
+/// discarded and a pager attached.
 fn wait(children: &[i32]) {
     let own = i32::try_from(std::process::id()).expect("a pid");
     let pids: Vec<String> = [own].iter().chain(children).map(ToString::to_string).collect();
@@ -72,8 +72,8 @@ struct Memory {
     first: usize,
 }
 
-// SAFETY: the memory stays valid until it is explicitly unmapped, and threads either use disjoint parts or
-// only read.
+// SAFETY: the memory stays valid until it is explicitly unmapped, and threads either use disjoint
+// parts or only read.
 unsafe impl Send for Memory {}
 // SAFETY: threads either use disjoint parts of the memory or only read it.
 unsafe impl Sync for Memory {}
@@ -110,7 +110,11 @@ impl Memory {
     fn check_page(&self, page: usize) {
         let of = self.first + page;
         let expected = if of % 8 == 7 { [0; PAGE / 8] } else { content(self.seed, of) };
-        assert!(self.page(page) == expected, "page {page} (of {of}) of seed {} is corrupted", self.seed);
+        assert!(
+            self.page(page) == expected,
+            "page {page} (of {of}) of seed {} is corrupted",
+            self.seed
+        );
     }
 
     fn check_zeros(&self) {
@@ -155,15 +159,16 @@ impl Memory {
 fn map(bytes: usize) -> *mut u8 {
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
     // SAFETY: this creates a new mapping at an address chosen by the kernel.
-    let start =
-        unsafe { libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0) };
+    let start = unsafe {
+        libc::mmap(std::ptr::null_mut(), bytes, libc::PROT_READ | libc::PROT_WRITE, flags, -1, 0)
+    };
     assert!(start != libc::MAP_FAILED, "{}", io::Error::last_os_error());
     start.cast()
 }
 
 fn content(seed: u64, page: usize) -> [u64; PAGE / 8] {
-    let mut state =
-        (page as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ seed.wrapping_mul(0xd134_2543_de82_ef95);
+    let mut state = (page as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        ^ seed.wrapping_mul(0xd134_2543_de82_ef95);
     // Without optimization, an iterator would be several times slower than this loop.
     let mut words = [0; PAGE / 8];
     let mut at = 0;
@@ -182,7 +187,8 @@ struct Lcg(u64);
 
 impl Lcg {
     fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 =
+            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         usize::try_from(self.0 >> 33).expect("fits") % end
     }
 }
@@ -232,7 +238,8 @@ fn reap(pid: i32) {
     assert_eq!(status, 0, "a child found corrupted memory");
 }
 
-/// Forks children and grandchildren at various times. Each verifies and modifies part of the memory.
+/// Forks children and grandchildren at various times. Each verifies and modifies part of the
+/// memory.
 fn fork_often() {
     let memory = Memory::filled(64 * MIB, 9);
     wait(&[]);
@@ -259,7 +266,8 @@ fn fork_often() {
     memory.check();
 }
 
-/// Forks many children in sequence, each of which exits immediately. Nothing touches the memory meanwhile.
+/// Forks many children in sequence, each of which exits immediately. Nothing touches the memory
+/// meanwhile.
 fn short_lived_children() {
     let memory = Memory::filled(8 * MIB, 31);
     wait(&[]);
@@ -343,7 +351,9 @@ fn change() {
             1 => {
                 // Grow the mapping. The new pages must be zero.
                 let grown = part.moved(part.bytes + 64 * PAGE, None);
-                Memory { bytes: part.bytes + 64 * PAGE, ..grown }.part(part.bytes / PAGE, 64).check_zeros();
+                Memory { bytes: part.bytes + 64 * PAGE, ..grown }
+                    .part(part.bytes / PAGE, 64)
+                    .check_zeros();
                 parts[at] = grown;
             }
             2 if part.bytes > 64 * PAGE => {
@@ -381,7 +391,8 @@ fn change() {
     parts.iter().for_each(Memory::check);
 }
 
-/// Threads unmap and remap memory concurrently, so that one thread's destination is another's old range.
+/// Threads unmap and remap memory concurrently, so that one thread's destination is another's old
+/// range.
 fn race() {
     let seeds = 0..8_u64;
     let all: Vec<Vec<Memory>> = seeds
@@ -422,7 +433,8 @@ fn calls() {
     assert!(copy == bytes[tail..]);
     let middle = 32 * MIB;
     let pages = 256;
-    file.read_exact_at(&mut bytes[middle..middle + pages * PAGE], 0).expect("read into missing memory");
+    file.read_exact_at(&mut bytes[middle..middle + pages * PAGE], 0)
+        .expect("read into missing memory");
     assert!(bytes[middle..middle + pages * PAGE] == copy[..pages * PAGE]);
     for at in (16 * MIB..17 * MIB).step_by(3 * PAGE) {
         writer.write_all(&bytes[at..at + 16]).expect("write to a pipe");
@@ -457,7 +469,8 @@ fn threads() {
     });
 }
 
-/// Forks three children before the memory is discarded. Each verifies both inherited memory and its own.
+/// Forks three children before the memory is discarded. Each verifies both inherited memory and its
+/// own.
 fn processes() {
     let memory = Memory::filled(32 * MIB, 23);
     let mut gates = Vec::new();

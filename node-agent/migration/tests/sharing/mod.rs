@@ -13,8 +13,8 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, mmap_anonymous};
 const PAGE: usize = 4096;
 const PAGES: usize = 64;
 
-/// Changes shared memory until killed: by direct writes, from children, through a descriptor, and by punching
-/// holes.
+/// Changes shared memory until killed: by direct writes, from children, through a descriptor, and
+/// by punching holes.
 pub fn run(ready: impl Fn()) {
     let access = ProtFlags::READ | ProtFlags::WRITE;
     let file = memfd_create("shared", MemfdFlags::CLOEXEC).expect("memfd");
@@ -48,8 +48,10 @@ pub fn hold_sparse(ready: impl Fn()) {
     let file = memfd_create("sparse", MemfdFlags::CLOEXEC).expect("memfd");
     pwrite(&file, &[1], BYTES as u64 - 1).expect("write");
     // SAFETY: without MAP_FIXED the kernel picks addresses that nobody uses.
-    unsafe { mmap(ptr::null_mut(), BYTES, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0) }
-        .expect("mmap");
+    unsafe {
+        mmap(ptr::null_mut(), BYTES, ProtFlags::READ | ProtFlags::WRITE, MapFlags::SHARED, &file, 0)
+    }
+    .expect("mmap");
     ready();
     loop {
         std::thread::park();
@@ -57,14 +59,15 @@ pub fn hold_sparse(ready: impl Fn()) {
 }
 
 fn write(pages: [*mut u8; 2], value: u8) {
-    // SAFETY: the pointers are within the caller's mappings. Other processes may write there too, hence the
-    // volatile write.
+    // SAFETY: the pointers are within the caller's mappings. Other processes may write there too,
+    // hence the volatile write.
     pages.iter().for_each(|page| unsafe { page.write_volatile(value) });
 }
 
 /// Runs `act` in a forked child, and waits for the child to exit.
 fn in_a_child(act: impl Fn()) {
-    // SAFETY: the child only writes to memory and exits, taking no lock that another thread may hold.
+    // SAFETY: the child only writes to memory and exits, taking no lock that another thread may
+    // hold.
     unsafe {
         match libc::fork() {
             0 => {

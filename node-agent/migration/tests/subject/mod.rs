@@ -47,7 +47,8 @@ impl Subject {
                 "the test subject exited before it was ready"
             );
         }
-        let pids = line.split_ascii_whitespace().skip(1).map(|pid| pid.parse().expect("a pid")).collect();
+        let pids =
+            line.split_ascii_whitespace().skip(1).map(|pid| pid.parse().expect("a pid")).collect();
         // Any further output is error messages, so forward it.
         thread::spawn(move || {
             stderr.lines().map_while(Result::ok).for_each(|line| eprintln!("subject: {line}"))
@@ -69,7 +70,10 @@ impl Subject {
             let discarded = inject_syscalls(*pid, |visit| {
                 for span in mappings.iter() {
                     let advice = libc::MADV_DONTNEED.unsigned_abs();
-                    visit.syscall(libc::SYS_madvise, [span.start, span.bytes(), advice.into(), 0, 0, 0])?;
+                    visit.syscall(
+                        libc::SYS_madvise,
+                        [span.start, span.bytes(), advice.into(), 0, 0, 0],
+                    )?;
                 }
                 Ok::<_, InjectError>(())
             });
@@ -95,8 +99,8 @@ impl Drop for Subject {
     }
 }
 
-/// Lowers `RLIMIT_NOFILE` so that a pager runs out of descriptors. Relies on each test running in its own
-/// process.
+/// Lowers `RLIMIT_NOFILE` so that a pager runs out of descriptors. Relies on each test running in
+/// its own process.
 pub(crate) fn limit_descriptors(count: u64) {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("the limit");
     setrlimit(Resource::RLIMIT_NOFILE, count, hard).expect("lower the limit");

@@ -1,5 +1,5 @@
-//! Runs one container without a node agent. The tests also use this binary as their containers' shim (parent
-//! process).
+//! Runs one container without a node agent. The tests also use this binary as their containers'
+//! shim (parent process).
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,9 +29,13 @@ fn usage() -> ExitCode {
     ExitCode::from(2)
 }
 
-/// Runs the container specified in the JSON file `bundle` until it exits, and returns the exit code. Its
-/// state is kept for inspection.
-fn run_to_completion(containers: &str, run: &str, bundle: &str) -> Result<i32, Box<dyn std::error::Error>> {
+/// Runs the container specified in the JSON file `bundle` until it exits, and returns the exit
+/// code. Its state is kept for inspection.
+fn run_to_completion(
+    containers: &str,
+    run: &str,
+    bundle: &str,
+) -> Result<i32, Box<dyn std::error::Error>> {
     let bundle: Bundle = serde_json::from_slice(&std::fs::read(bundle)?)?;
     let container = Runtime::new(PathBuf::from(containers), PathBuf::from(run))?.create(&bundle)?;
     let mut events = container.events()?;

@@ -1,6 +1,5 @@
 //! Creates, joins, freezes, kills and removes cgroups.
 
-use dray_migration::freezer::{Freezer, FreezerError};
 use std::fs::{self, File, OpenOptions};
 use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -8,13 +7,14 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dray_linux::cgroup::{self, is_gone};
+use dray_linux::error::{OsContext, OsError};
+use dray_migration::freezer::{Freezer, FreezerError};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use thiserror::Error;
 
 use super::{Cgroup, CgroupVersion, Controller};
-use dray_linux::cgroup::{self, is_gone};
-use dray_linux::error::{OsContext, OsError};
 
 /// Timeout for the kernel to freeze a cgroup, or to release one that is being removed.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,7 +32,9 @@ pub enum CgroupError {
     #[error("`systemd: true` needs cgroup v2, which is not mounted on this node")]
     NoV2,
     /// Current memory usage exceeds the requested limit.
-    #[error("the container uses {used_mib} MiB of memory, more than the new limit of {wanted_mib} MiB")]
+    #[error(
+        "the container uses {used_mib} MiB of memory, more than the new limit of {wanted_mib} MiB"
+    )]
     InUse { used_mib: u64, wanted_mib: u64 },
     #[error(transparent)]
     Freezer(#[from] FreezerError),
@@ -47,11 +49,13 @@ impl Cgroup {
 
     /// Creates the cgroup's directories. Idempotent.
     pub fn ensure(&self) -> Result<(), CgroupError> {
-        Ok(self.dirs().try_for_each(|dir| fs::create_dir_all(dir).path_context("create cgroup", dir))?)
+        Ok(self
+            .dirs()
+            .try_for_each(|dir| fs::create_dir_all(dir).path_context("create cgroup", dir))?)
     }
 
-    /// Opens the descriptors that a new process needs to join the cgroup, since that process may not see the
-    /// cgroup filesystem.
+    /// Opens the descriptors that a new process needs to join the cgroup, since that process may
+    /// not see the cgroup filesystem.
     pub(crate) fn open_joiner(&self) -> Result<CgroupJoiner, CgroupError> {
         let mut entry = CgroupJoiner { v2_dir: None, v1_tasks_files: Vec::new() };
         for hierarchy in &self.hierarchies {
@@ -84,20 +88,24 @@ impl Cgroup {
         Ok(self.freezer()?.is_frozen()?)
     }
 
-    /// Sends SIGKILL to all processes in the cgroup, including frozen ones. Succeeds if the cgroup does not
-    /// exist.
+    /// Sends SIGKILL to all processes in the cgroup, including frozen ones. Succeeds if the cgroup
+    /// does not exist.
     ///
-    /// Don't use the cgroup again. On some kernels, such as Debian 12's, every process that is later cloned
-    /// into it dies at once, because the kernel compares its count of kills with that of the parent's cgroup.
+    /// Don't use the cgroup again. On some kernels, such as Debian 12's, every process that is
+    /// later cloned into it dies at once, because the kernel compares its count of kills with that
+    /// of the parent's cgroup.
     pub fn kill_all(&self) -> Result<(), CgroupError> {
         let freezer = self.require_hierarchy(Controller::Freezer)?;
-        if freezer.version == CgroupVersion::V2 && write_existing(&freezer.dir.join("cgroup.kill"), "1")? {
+        if freezer.version == CgroupVersion::V2
+            && write_existing(&freezer.dir.join("cgroup.kill"), "1")?
+        {
             return Ok(());
         }
         self.kill_each()
     }
 
-    /// Like [`Self::kill_all`], but leaves the cgroup usable. A process that forks meanwhile can escape.
+    /// Like [`Self::kill_all`], but leaves the cgroup usable. A process that forks meanwhile can
+    /// escape.
     pub(crate) fn kill_each(&self) -> Result<(), CgroupError> {
         let freezer = self.require_hierarchy(Controller::Freezer)?;
         for pid in self.pids()? {
@@ -106,7 +114,9 @@ impl Cgroup {
         }
         match freezer.version {
             // A process frozen by the v1 freezer handles the signal only once thawed.
-            CgroupVersion::V1 => write_existing(&freezer.dir.join("freezer.state"), "THAWED").map(drop),
+            CgroupVersion::V1 => {
+                write_existing(&freezer.dir.join("freezer.state"), "THAWED").map(drop)
+            }
             CgroupVersion::V2 => Ok(()),
         }
     }
@@ -138,7 +148,9 @@ impl Cgroup {
         for dir in self.dirs() {
             while let Err(cause) = cgroup::remove(dir) {
                 if Instant::now() > deadline {
-                    return Err(OsError::new(format!("remove cgroup {}", dir.display()), cause).into());
+                    return Err(
+                        OsError::new(format!("remove cgroup {}", dir.display()), cause).into()
+                    );
                 }
                 self.kill_all()?;
                 thread::sleep(CGROUP_POLL_INTERVAL);
@@ -154,9 +166,9 @@ impl Cgroup {
 
 /// Open descriptors that let a single-threaded process join a cgroup quickly.
 ///
-/// Moving another process into a cgroup costs a kernel grace period (8 to 15 ms), because that process must
-/// not fork meanwhile. This type avoids the delay: on v2 the process is cloned directly into the cgroup, and
-/// on v1 it moves its own only thread.
+/// Moving another process into a cgroup costs a kernel grace period (8 to 15 ms), because that
+/// process must not fork meanwhile. This type avoids the delay: on v2 the process is cloned
+/// directly into the cgroup, and on v1 it moves its own only thread.
 #[derive(Debug)]
 pub(crate) struct CgroupJoiner {
     v2_dir: Option<OwnedFd>,
@@ -169,12 +181,14 @@ impl CgroupJoiner {
         self.v2_dir.as_ref().map(AsFd::as_fd)
     }
 
-    /// Moves the calling process into the v1 hierarchies, which don't support `CLONE_INTO_CGROUP`. Also
-    /// closes the cgroup descriptors, because host directories must not stay open in a container.
+    /// Moves the calling process into the v1 hierarchies, which don't support `CLONE_INTO_CGROUP`.
+    /// Also closes the cgroup descriptors, because host directories must not stay open in a
+    /// container.
     pub(crate) fn join(self) -> Result<(), OsError> {
         // "0" means the calling thread.
-        let join =
-            |tasks: &TasksFile| rustix::io::write(&tasks.file, b"0").path_context("write", &tasks.path);
+        let join = |tasks: &TasksFile| {
+            rustix::io::write(&tasks.file, b"0").path_context("write", &tasks.path)
+        };
         self.v1_tasks_files.iter().try_for_each(|tasks| join(tasks).map(drop))
     }
 }
@@ -189,7 +203,10 @@ struct TasksFile {
 impl TasksFile {
     fn open(dir: &Path) -> Result<Self, OsError> {
         let path = dir.join("tasks");
-        Ok(Self { file: OpenOptions::new().write(true).open(&path).path_context("open", &path)?, path })
+        Ok(Self {
+            file: OpenOptions::new().write(true).open(&path).path_context("open", &path)?,
+            path,
+        })
     }
 }
 

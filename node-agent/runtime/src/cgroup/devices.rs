@@ -1,17 +1,19 @@
-//! Device cgroup allowlist: containers can open only safe devices, even if they obtain a device node for
-//! another device.
+//! Device cgroup allowlist: containers can open only safe devices, even if they obtain a device
+//! node for another device.
 //!
-//! `mknod` stays allowed: a user namespace forbids it anyway, and overlayfs needs it to create whiteouts.
+//! `mknod` stays allowed: a user namespace forbids it anyway, and overlayfs needs it to create
+//! whiteouts.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use super::{Cgroup, CgroupError, CgroupVersion, Controller};
-use crate::devices::DEFAULT_DEVICES;
 use dray_linux::bpf::attach_device_program;
 use dray_linux::error::OsContext;
+
+use super::{Cgroup, CgroupError, CgroupVersion, Controller};
+use crate::devices::DEFAULT_DEVICES;
 
 // BPF opcodes (RFC 9669).
 const LOAD_WORD: u64 = 0x61;
@@ -33,9 +35,8 @@ impl Cgroup {
         let hierarchy = v2.map_or_else(|| self.require_hierarchy(Controller::Devices), Ok)?;
         let confined = match hierarchy.version {
             CgroupVersion::V1 => write_rules(&hierarchy.dir),
-            CgroupVersion::V2 => {
-                File::open(&hierarchy.dir).and_then(|dir| attach_device_program(dir.as_fd(), &program()))
-            }
+            CgroupVersion::V2 => File::open(&hierarchy.dir)
+                .and_then(|dir| attach_device_program(dir.as_fd(), &program())),
         };
         Ok(confined.path_context("restrict the devices of cgroup", &hierarchy.dir)?)
     }
@@ -61,15 +62,16 @@ fn write_rules(dir: &Path) -> io::Result<()> {
     rules.chain(["c *:* m".into()]).try_for_each(|rule| fs::write(dir.join("devices.allow"), rule))
 }
 
-/// Builds the BPF device filter, which returns 1 to allow access. Register 1 points to the access type, major
-/// and minor number.
+/// Builds the BPF device filter, which returns 1 to allow access. Register 1 points to the access
+/// type, major and minor number.
 fn program() -> Vec<u64> {
     let op = |code: u64, register: u64, offset: u64, value: u32| {
         code | register << 8 | offset << 16 | u64::from(value) << 32
     };
     let load = |register: u64, offset| op(LOAD_WORD, register | 1 << 4, offset, 0);
     let [deny, allow] = [0, 1].map(|verdict| [op(SET, 0, 0, verdict), EXIT]);
-    let mut program = vec![load(2, 0), load(3, 4), load(4, 8), op(SKIP_IF_ANY_BIT, 2, 2, READ_OR_WRITE)];
+    let mut program =
+        vec![load(2, 0), load(3, 4), load(4, 8), op(SKIP_IF_ANY_BIT, 2, 2, READ_OR_WRITE)];
     program.extend(allow);
     program.extend([op(AND, 2, 0, 0xffff), op(SKIP_IF_EQUAL, 2, 2, CHARACTER_DEVICE)]);
     program.extend(deny);

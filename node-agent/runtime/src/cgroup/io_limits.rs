@@ -1,14 +1,15 @@
-//! Block I/O limits: `io.max` in cgroup-v2.rst, and `blkio.throttle.*` in cgroup-v1/blkio-controller.rst.
+//! Block I/O limits: `io.max` in cgroup-v2.rst, and `blkio.throttle.*` in
+//! cgroup-v1/blkio-controller.rst.
 //!
 //! The files are written directly, because `cgroups-rs` can't remove a limit on the v2 tree.
 
 use std::fs;
 
+use dray_linux::error::OsContext;
 use rustix::fs::{major, minor};
 use serde::{Deserialize, Serialize};
 
 use super::{Cgroup, CgroupError, CgroupVersion, Controller};
-use dray_linux::error::OsContext;
 
 /// Per-second I/O limits of a cgroup on one block device. `None` means unlimited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +21,8 @@ pub struct IoRates {
 }
 
 impl Cgroup {
-    /// Replaces the I/O limits for the block device whose `st_dev` is `device`. Works on a running container.
+    /// Replaces the I/O limits for the block device whose `st_dev` is `device`. Works on a running
+    /// container.
     ///
     /// # Errors
     /// Fails if the cgroup has no I/O controller, or the kernel lacks `CONFIG_BLK_DEV_THROTTLING`.
@@ -44,9 +46,10 @@ fn writes(version: CgroupVersion, IoRates { bytes, requests }: IoRates) -> Vec<(
     ];
     let write = |(v1, v2, rate): (&str, &str, Option<u64>)| match version {
         CgroupVersion::V1 => (format!("blkio.throttle.{v1}_device"), rate.unwrap_or(0).to_string()),
-        CgroupVersion::V2 => {
-            ("io.max".into(), format!("{v2}={}", rate.map_or("max".into(), |rate| rate.to_string())))
-        }
+        CgroupVersion::V2 => (
+            "io.max".into(),
+            format!("{v2}={}", rate.map_or("max".into(), |rate| rate.to_string())),
+        ),
     };
     all.map(write).into()
 }
@@ -58,8 +61,13 @@ mod tests {
     #[test]
     fn both_versions_set_and_remove_limits() {
         let rates = IoRates { bytes: [None, Some(1 << 20)], requests: [Some(50), None] };
-        let limits = |version| writes(version, rates).into_iter().map(|(_, limit)| limit).collect::<Vec<_>>();
+        let limits = |version| {
+            writes(version, rates).into_iter().map(|(_, limit)| limit).collect::<Vec<_>>()
+        };
         assert_eq!(limits(CgroupVersion::V1), ["0", "1048576", "50", "0"]);
-        assert_eq!(limits(CgroupVersion::V2), ["rbps=max", "wbps=1048576", "riops=50", "wiops=max"]);
+        assert_eq!(
+            limits(CgroupVersion::V2),
+            ["rbps=max", "wbps=1048576", "riops=50", "wiops=max"]
+        );
     }
 }

@@ -1,20 +1,21 @@
 //! Detects the node's cgroup layout and the parent cgroup of all containers.
 //!
-//! Parsing is separate from file access, so tests can cover layouts that the test machine doesn't have.
+//! Parsing is separate from file access, so tests can cover layouts that the test machine doesn't
+//! have.
 
-use dray_linux::error::{OsContext, OsError};
-use dray_linux::mountinfo::{MountEntry, mounts};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::mountinfo::{MountEntry, mounts};
 use thiserror::Error;
 
 use super::{Cgroup, CgroupVersion, Controller, Hierarchy};
 use crate::id::InstanceId;
 
-/// The leaf cgroup that the agent moves itself into on cgroup v2, where a cgroup that delegates controllers
-/// cannot contain processes.
+/// The leaf cgroup that the agent moves itself into on cgroup v2, where a cgroup that delegates
+/// controllers cannot contain processes.
 const AGENT_LEAF: &str = "dray-agent";
 
 /// The parent cgroup of all containers of one agent.
@@ -28,7 +29,10 @@ pub struct CgroupRoot {
 /// An error from detecting or preparing the cgroup layout.
 #[derive(Debug, Error)]
 pub enum LayoutError {
-    #[error("no cgroup hierarchy with a freezer is mounted: mount cgroup v2, or the v1 freezer controller")]
+    #[error(
+        "no cgroup hierarchy with a freezer is mounted: mount cgroup v2, or the v1 freezer \
+         controller"
+    )]
     NoFreezer,
     #[error("invalid parent cgroup {path:?}: must name a directory and not contain `.` or `..`")]
     BadPath { path: PathBuf },
@@ -37,14 +41,16 @@ pub enum LayoutError {
 }
 
 impl CgroupRoot {
-    /// Detects the cgroup layout without modifying it. `path` is the containers' parent cgroup, relative to
-    /// the caller's own cgroup (for example `dray`) or, with a leading slash, to the root of each hierarchy.
+    /// Detects the cgroup layout without modifying it. `path` is the containers' parent cgroup,
+    /// relative to the caller's own cgroup (for example `dray`) or, with a leading slash, to the
+    /// root of each hierarchy.
     ///
-    /// On cgroup v2 under systemd, use a leading slash. Once a service's cgroup delegates controllers, the
-    /// service cannot be restarted in it ("Device or resource busy").
+    /// On cgroup v2 under systemd, use a leading slash. Once a service's cgroup delegates
+    /// controllers, the service cannot be restarted in it ("Device or resource busy").
     ///
     /// # Errors
-    /// Fails if `/proc` is unreadable, no freezer is mounted, or `path` is empty or contains `.` or `..`.
+    /// Fails if `/proc` is unreadable, no freezer is mounted, or `path` is empty or contains `.` or
+    /// `..`.
     pub fn discover(path: &Path) -> Result<Self, LayoutError> {
         let read = |path: &str| fs::read_to_string(path).path_context("read", path);
         let mounts = read("/proc/self/mountinfo")?;
@@ -65,10 +71,11 @@ impl CgroupRoot {
         Ok(Self { root: child_cgroup(&own, relative), own })
     }
 
-    /// Creates the containers' parent cgroup and, on cgroup v2, delegates the controllers to it. Idempotent.
+    /// Creates the containers' parent cgroup and, on cgroup v2, delegates the controllers to it.
+    /// Idempotent.
     ///
-    /// On v2 this moves the calling process into a leaf cgroup, because a cgroup that contains processes
-    /// cannot delegate controllers.
+    /// On v2 this moves the calling process into a leaf cgroup, because a cgroup that contains
+    /// processes cannot delegate controllers.
     pub fn ensure(&self) -> Result<(), LayoutError> {
         for (own, root) in self.own.hierarchies.iter().zip(&self.root.hierarchies) {
             fs::create_dir_all(&root.dir).path_context("create cgroup", &root.dir)?;
@@ -84,7 +91,8 @@ impl CgroupRoot {
     /// Returns a container's cgroup without creating it.
     #[must_use]
     pub fn instance(&self, instance: &InstanceId) -> Cgroup {
-        // Each v1 hierarchy adds to the time of a restore, so only containers with I/O limits join `blkio`.
+        // Each v1 hierarchy adds to the time of a restore, so only containers with I/O limits join
+        // `blkio`.
         let mut cgroup = self.instance_with_io(instance);
         cgroup.hierarchies.retain(|hierarchy| hierarchy.controllers != [Controller::Io]);
         cgroup
@@ -112,8 +120,8 @@ fn write(path: PathBuf, text: &str) -> Result<(), LayoutError> {
     Ok(fs::write(&path, text).path_context("write", &path)?)
 }
 
-/// Returns the `cgroup.subtree_control` value that enables the required v2 controllers for children of
-/// `root`.
+/// Returns the `cgroup.subtree_control` value that enables the required v2 controllers for children
+/// of `root`.
 fn delegated(root: &Hierarchy) -> String {
     if root.version == CgroupVersion::V1 {
         return String::new();
@@ -127,8 +135,8 @@ fn delegated(root: &Hierarchy) -> String {
     root.controllers.iter().filter_map(name).collect::<Vec<_>>().join(" ")
 }
 
-/// Moves this process from `own` into a leaf cgroup, unless `own` is the root cgroup, which may both contain
-/// processes and delegate.
+/// Moves this process from `own` into a leaf cgroup, unless `own` is the root cgroup, which may
+/// both contain processes and delegate.
 fn move_to_leaf(own: &Hierarchy) -> Result<(), LayoutError> {
     if own.dir == own.mount_point {
         return Ok(());
@@ -138,29 +146,34 @@ fn move_to_leaf(own: &Hierarchy) -> Result<(), LayoutError> {
     write(leaf.join("cgroup.procs"), "0")
 }
 
-/// Enables the `wanted` controllers in every cgroup from this process's (`own`) down to the containers'
-/// parent (`root`).
+/// Enables the `wanted` controllers in every cgroup from this process's (`own`) down to the
+/// containers' parent (`root`).
 fn delegate(own: &Hierarchy, root: &Hierarchy, wanted: &str) -> Result<(), LayoutError> {
     let mut downwards: Vec<&Path> =
         root.dir.ancestors().take_while(|dir| dir.starts_with(&own.dir)).collect();
     downwards.reverse();
     downwards.into_iter().try_for_each(|dir| {
         let file = dir.join("cgroup.subtree_control");
-        // Best effort: the io controller may not be delegated to this cgroup, and everything else works
-        // without it.
+        // Best effort: the io controller may not be delegated to this cgroup, and everything else
+        // works without it.
         let _not_given = fs::write(&file, "+io");
         write(file, wanted)
     })
 }
 
-/// Reads the controllers available in the cgroup v2 hierarchy at `mount_point`. The others may be bound to
-/// v1.
+/// Reads the controllers available in the cgroup v2 hierarchy at `mount_point`. The others may be
+/// bound to v1.
 fn offered_by_v2(mount_point: &Path) -> String {
     fs::read_to_string(mount_point.join("cgroup.controllers")).unwrap_or_default()
 }
 
-/// Determines this process's cgroup from the contents of `/proc/self/mountinfo` and `/proc/self/cgroup`.
-fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path) -> String) -> Cgroup {
+/// Determines this process's cgroup from the contents of `/proc/self/mountinfo` and
+/// `/proc/self/cgroup`.
+fn own_cgroup(
+    mountinfo: &str,
+    memberships: &str,
+    v2_controllers: &dyn Fn(&Path) -> String,
+) -> Cgroup {
     let paths = parse_memberships(memberships);
     let mut hierarchies: Vec<Hierarchy> = Vec::new();
     for mount in mounts(mountinfo) {
@@ -168,14 +181,18 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
         // `key` is a name by which `/proc/self/cgroup` lists the hierarchy.
         let (version, mut controllers, key) = match mount.fs_type {
             "cgroup" => {
-                let key = options().find(|option| v1_controller(option).is_some()).unwrap_or_default();
+                let key =
+                    options().find(|option| v1_controller(option).is_some()).unwrap_or_default();
                 (CgroupVersion::V1, options().filter_map(v1_controller).collect(), key)
             }
-            "cgroup2" => (CgroupVersion::V2, parse_v2_controllers(&v2_controllers(&mount.point)), ""),
+            "cgroup2" => {
+                (CgroupVersion::V2, parse_v2_controllers(&v2_controllers(&mount.point)), "")
+            }
             _other => continue,
         };
-        controllers
-            .retain(|c| !hierarchies.iter().any(|h| h.version == version && h.controllers.contains(c)));
+        controllers.retain(|c| {
+            !hierarchies.iter().any(|h| h.version == version && h.controllers.contains(c))
+        });
         let own = paths.iter().find(|(names, _)| names.split(',').any(|name| name == key));
         if let (Some((_, path)), false) = (own, controllers.is_empty()) {
             let dir = directory_of(&mount, version, path);
@@ -186,8 +203,8 @@ fn own_cgroup(mountinfo: &str, memberships: &str, v2_controllers: &dyn Fn(&Path)
     Cgroup { hierarchies }
 }
 
-/// Assigns each cgroup controller to a single hierarchy, preferring v2. Device control is always available on
-/// v2.
+/// Assigns each cgroup controller to a single hierarchy, preferring v2. Device control is always
+/// available on v2.
 fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     let v2: Vec<Controller> = hierarchies
         .iter()
@@ -200,13 +217,14 @@ fn prefer_v2(hierarchies: &mut Vec<Hierarchy>) {
     hierarchies.retain(|hierarchy| !hierarchy.controllers.is_empty());
 }
 
-/// Parses `/proc/self/cgroup` into a map from controller list (comma-separated, empty for v2) to cgroup path.
+/// Parses `/proc/self/cgroup` into a map from controller list (comma-separated, empty for v2) to
+/// cgroup path.
 fn parse_memberships(text: &str) -> BTreeMap<&str, &str> {
     text.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')).collect()
 }
 
-/// Returns the directory of the cgroup `path` under `mount`. If an earlier run of the agent moved itself into a
-/// child cgroup ([`AGENT_LEAF`]), returns that child's parent.
+/// Returns the directory of the cgroup `path` under `mount`. If an earlier run of the agent moved
+/// itself into a child cgroup ([`AGENT_LEAF`]), returns that child's parent.
 fn directory_of(mount: &MountEntry<'_>, version: CgroupVersion, path: &str) -> PathBuf {
     let parent = path.strip_suffix(AGENT_LEAF).filter(|_| version == CgroupVersion::V2);
     let path = parent.map_or(path, |parent| parent.trim_end_matches('/'));
@@ -227,8 +245,8 @@ fn v1_controller(option: &str) -> Option<Controller> {
     }
 }
 
-/// Maps cgroup v2 controller names to [`Controller`]s. The freezer is always available, and `cpu` includes
-/// CPU accounting.
+/// Maps cgroup v2 controller names to [`Controller`]s. The freezer is always available, and `cpu`
+/// includes CPU accounting.
 fn parse_v2_controllers(offered: &str) -> Vec<Controller> {
     let mut controllers = vec![Controller::Freezer];
     for name in offered.split_whitespace() {
@@ -257,12 +275,13 @@ mod tests {
 40 31 0:37 / /sys/fs/cgroup/systemd rw,relatime - cgroup cgroup rw,name=systemd
 41 31 0:38 / /sys/fs/cgroup/unified rw,relatime - cgroup2 cgroup2 rw
 ";
-    const HYBRID_SELF: &str =
-        "8:pids:/\n6:freezer:/\n5:devices:/\n4:memory:/up/me\n1:cpu,cpuacct:/\n9:name=systemd:/\n0::/\n";
-    const V2: &str = "25 30 0:22 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
+    const HYBRID_SELF: &str = "8:pids:/\n6:freezer:/\n5:devices:/\n4:memory:/up/me\n1:cpu,cpuacct:/\n9:name=systemd:/\n0::/\n";
+    const V2: &str =
+        "25 30 0:22 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
 
     fn describe(cgroup: &Cgroup) -> Vec<String> {
-        let line = |h: &Hierarchy| format!("{:?} {:?} {}", h.version, h.controllers, h.dir.display());
+        let line =
+            |h: &Hierarchy| format!("{:?} {:?} {}", h.version, h.controllers, h.dir.display());
         cgroup.hierarchies.iter().map(line).collect()
     }
 
@@ -292,11 +311,13 @@ mod tests {
 
     #[test]
     fn pure_v2_uses_one_hierarchy() {
-        let cgroup =
-            own_cgroup(V2, "0::/system.slice/dray.service\n", &|_| "cpuset cpu io memory pids\n".into());
+        let cgroup = own_cgroup(V2, "0::/system.slice/dray.service\n", &|_| {
+            "cpuset cpu io memory pids\n".into()
+        });
         assert_eq!(
             describe(&cgroup),
-            ["V2 [Freezer, Cpu, Cpuacct, Io, Memory, Pids] /sys/fs/cgroup/system.slice/dray.service"]
+            ["V2 [Freezer, Cpu, Cpuacct, Io, Memory, Pids] \
+                 /sys/fs/cgroup/system.slice/dray.service"]
         );
         assert!(cgroup.unified().is_some());
         assert_eq!(delegated(&cgroup.hierarchies[0]), "+cpu +memory +pids");
@@ -304,9 +325,10 @@ mod tests {
 
     #[test]
     fn strips_agent_leaf() {
-        for (path, dir) in
-            [("/x.service/dray-agent", "/sys/fs/cgroup/x.service"), ("/dray-agent", "/sys/fs/cgroup")]
-        {
+        for (path, dir) in [
+            ("/x.service/dray-agent", "/sys/fs/cgroup/x.service"),
+            ("/dray-agent", "/sys/fs/cgroup"),
+        ] {
             let cgroup = own_cgroup(V2, &format!("0::{path}\n"), &|_| "memory".into());
             assert_eq!(cgroup.hierarchies[0].dir, Path::new(dir));
         }

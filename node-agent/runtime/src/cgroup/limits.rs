@@ -1,8 +1,8 @@
 //! Applies and updates a container's CPU, memory and PID limits.
 //!
 //! Control files are written through individual `cgroups-rs` controllers, each bound to an explicit
-//! directory. That crate's own `Cgroup` type is avoided because it discovers hierarchies itself, resolves
-//! paths from their roots, and swallows errors.
+//! directory. That crate's own `Cgroup` type is avoided because it discovers hierarchies itself,
+//! resolves paths from their roots, and swallows errors.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -12,7 +12,9 @@ use oci_spec::runtime::{LinuxCpu, LinuxMemory, LinuxResources};
 use serde::{Deserialize, Serialize};
 
 use super::control::{read_existing, write_existing};
-use super::{Cgroup, CgroupError, CgroupVersion, Controller, DEFAULT_PIDS_LIMIT, Hierarchy, system_error};
+use super::{
+    Cgroup, CgroupError, CgroupVersion, Controller, DEFAULT_PIDS_LIMIT, Hierarchy, system_error,
+};
 
 /// Default CPU quota period, the same as the kernel's.
 const DEFAULT_PERIOD_US: u64 = 100_000;
@@ -39,8 +41,8 @@ const RECLAIM_INTERVAL: Duration = Duration::from_millis(10);
 /// The CPU scheduling class of a container relative to its sibling cgroups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CpuClass {
-    /// `cpu.idle`: the container is preempted immediately, and its CPUs count as idle for waking processes.
-    /// The kernel discards its weight.
+    /// `cpu.idle`: the container is preempted immediately, and its CPUs count as idle for waking
+    /// processes. The kernel discards its weight.
     Idle,
     /// The container gets CPU time in proportion to the given shares.
     Weighted(u64),
@@ -57,7 +59,8 @@ pub struct CgroupLimits {
     pub cpu_period_us: Option<u64>,
     /// Hard memory limit. Above it the kernel reclaims memory, then OOM-kills.
     pub memory_bytes: Option<u64>,
-    /// Memory reservation. The kernel does not reclaim from the container while its usage is below this.
+    /// Memory reservation. The kernel does not reclaim from the container while its usage is below
+    /// this.
     pub memory_reservation_bytes: Option<u64>,
     /// Maximum number of processes and threads.
     pub pids: Option<u64>,
@@ -73,7 +76,8 @@ pub struct CpuQuota {
 
 impl From<&LinuxResources> for CgroupLimits {
     fn from(resources: &LinuxResources) -> Self {
-        let positive = |value: Option<i64>| value.and_then(|v| u64::try_from(v).ok()).filter(|v| *v > 0);
+        let positive =
+            |value: Option<i64>| value.and_then(|v| u64::try_from(v).ok()).filter(|v| *v > 0);
         let cpu = resources.cpu().as_ref();
         let memory = resources.memory().as_ref();
         Self {
@@ -88,8 +92,8 @@ impl From<&LinuxResources> for CgroupLimits {
 }
 
 impl CpuQuota {
-    /// Creates a CPU quota from millicores, using the shortest period that the kernel's minimum quota allows,
-    /// to keep throttling pauses short.
+    /// Creates a CPU quota from millicores, using the shortest period that the kernel's minimum
+    /// quota allows, to keep throttling pauses short.
     #[must_use]
     pub fn from_millis(cpu_millis: u64) -> Self {
         let quota_us = (cpu_millis * PERIOD_MIN_US / 1000).max(QUOTA_MIN_US);
@@ -105,8 +109,8 @@ impl CpuQuota {
 }
 
 impl Cgroup {
-    /// Applies the resource limits that are set to the cgroup, and leaves the others unchanged. Idempotent,
-    /// and works on a running container.
+    /// Applies the resource limits that are set to the cgroup, and leaves the others unchanged.
+    /// Idempotent, and works on a running container.
     pub fn apply_limits(&self, limits: &CgroupLimits) -> Result<(), CgroupError> {
         if let Some(shares) = limits.cpu_shares {
             self.set_cpu_shares(shares)?;
@@ -124,12 +128,16 @@ impl Cgroup {
         }
         if let Some(pids) = limits.pids {
             let hierarchy = self.require_hierarchy(Controller::Pids)?;
-            hierarchy.pids().set_pid_max(MaxValue::Value(signed(pids))).map_err(hierarchy.error_mapper())?;
+            hierarchy
+                .pids()
+                .set_pid_max(MaxValue::Value(signed(pids)))
+                .map_err(hierarchy.error_mapper())?;
         }
         Ok(())
     }
 
-    /// Replaces all CPU, memory and PID limits of a running container. Unset limits revert to their defaults.
+    /// Replaces all CPU, memory and PID limits of a running container. Unset limits revert to their
+    /// defaults.
     ///
     /// # Errors
     /// Fails if a control file cannot be written, or if current memory usage exceeds the new limit.
@@ -149,12 +157,12 @@ impl Cgroup {
         pids.pids().set_pid_max(most).map_err(pids.error_mapper())
     }
 
-    /// Sets the aggregate memory and PID limits for all child cgroups, leaving swap limits unchanged.
-    /// Idempotent.
+    /// Sets the aggregate memory and PID limits for all child cgroups, leaving swap limits
+    /// unchanged. Idempotent.
     ///
     /// # Errors
-    /// Fails if a control file cannot be written, or if memory usage exceeds the limit, since setting it on
-    /// v2 would OOM-kill.
+    /// Fails if a control file cannot be written, or if memory usage exceeds the limit, since
+    /// setting it on v2 would OOM-kill.
     pub fn set_aggregate_limits(&self, memory_bytes: u64, pids: u64) -> Result<(), CgroupError> {
         self.apply_limits(&CgroupLimits { pids: Some(pids), ..CgroupLimits::default() })?;
         self.check_uses_at_most(memory_bytes)?;
@@ -165,18 +173,21 @@ impl Cgroup {
     fn check_uses_at_most(&self, memory_bytes: u64) -> Result<(), CgroupError> {
         let used = self.require_hierarchy(Controller::Memory)?.anonymous_bytes();
         match used.filter(|used| *used > memory_bytes) {
-            Some(used) => Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: memory_bytes >> 20 }),
+            Some(used) => {
+                Err(CgroupError::InUse { used_mib: used >> 20, wanted_mib: memory_bytes >> 20 })
+            }
             None => Ok(()),
         }
     }
 
-    /// Sets the container's CPU scheduling class. Does nothing before Linux 5.15 or if the cgroup does not
-    /// exist.
+    /// Sets the container's CPU scheduling class. Does nothing before Linux 5.15 or if the cgroup
+    /// does not exist.
     pub fn set_cpu_class(&self, class: CpuClass) -> Result<(), CgroupError> {
         let file = self.require_hierarchy(Controller::Cpu)?.dir.join("cpu.idle");
         let present = read_existing(&file)?;
         let wanted = if class == CpuClass::Idle { "1" } else { "0" };
-        let exists = !present.is_empty() && (present.trim() == wanted || write_existing(&file, wanted)?);
+        let exists =
+            !present.is_empty() && (present.trim() == wanted || write_existing(&file, wanted)?);
         match class {
             CpuClass::Weighted(shares) if exists => self.set_cpu_shares(shares),
             CpuClass::Weighted(_) | CpuClass::Idle => Ok(()),
@@ -196,8 +207,8 @@ impl Cgroup {
     pub fn set_cpu_quota(&self, quota: CpuQuota) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Cpu)?;
         let cpu = hierarchy.cpu();
-        // On v1, each write is validated against the parent cgroup, so lift the quota while the period
-        // changes.
+        // On v1, each write is validated against the parent cgroup, so lift the quota while the
+        // period changes.
         cpu.set_cfs_quota(-1)
             .and_then(|()| cpu.set_cfs_period(quota.period_us))
             .and_then(|()| cpu.set_cfs_quota(quota.quota_us.map_or(-1, signed)))
@@ -211,8 +222,8 @@ impl Cgroup {
             CgroupVersion::V2 => weight_of_shares(shares),
         };
         match hierarchy.cpu().set_shares(value) {
-            // The kernel refuses a weight while the cgroup is in `CpuClass::Idle`, which a migration of another
-            // task may cause at any time. Leaving that class sets the weight.
+            // The kernel refuses a weight while the cgroup is in `CpuClass::Idle`, which a
+            // migration of another task may cause at any time. Leaving that class sets the weight.
             Err(error) if system_error(&error).raw_os_error() == Some(libc::EINVAL) => Ok(()),
             set => set.map_err(hierarchy.error_mapper()),
         }
@@ -245,8 +256,8 @@ impl Cgroup {
         self.set_memory_max(Some(bytes))
     }
 
-    /// Sets the memory limit and the same limit for memory plus swap, so that swap cannot extend it. The swap
-    /// limit is skipped on kernels without swap accounting.
+    /// Sets the memory limit and the same limit for memory plus swap, so that swap cannot extend
+    /// it. The swap limit is skipped on kernels without swap accounting.
     pub fn set_memory_max(&self, bytes: Option<u64>) -> Result<(), CgroupError> {
         let hierarchy = self.require_hierarchy(Controller::Memory)?;
         let memory = hierarchy.memory();
@@ -267,14 +278,18 @@ impl Cgroup {
             .map_err(hierarchy.error_mapper())
     }
 
-    pub(super) fn require_hierarchy(&self, controller: Controller) -> Result<&Hierarchy, CgroupError> {
+    pub(super) fn require_hierarchy(
+        &self,
+        controller: Controller,
+    ) -> Result<&Hierarchy, CgroupError> {
         self.hierarchy(controller).ok_or(CgroupError::Missing { controller })
     }
 }
 
 /// Asks the kernel to reduce a v2 cgroup's memory usage to `bytes`, and returns whether it has.
 fn reclaim_to(hierarchy: &Hierarchy, bytes: u64) -> Result<bool, CgroupError> {
-    let used: u64 = read_existing(&hierarchy.dir.join("memory.current"))?.trim().parse().unwrap_or(0);
+    let used: u64 =
+        read_existing(&hierarchy.dir.join("memory.current"))?.trim().parse().unwrap_or(0);
     if used <= bytes {
         return Ok(true);
     }
@@ -285,8 +300,8 @@ fn signed(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }
 
-/// Converts v1 CPU shares (2..=262144, default 1024) to a v2 weight (1..=10000) with the conventional linear
-/// mapping.
+/// Converts v1 CPU shares (2..=262144, default 1024) to a v2 weight (1..=10000) with the
+/// conventional linear mapping.
 fn weight_of_shares(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
@@ -299,15 +314,17 @@ mod tests {
 
     use super::*;
 
-    /// Creates a fake single-hierarchy cgroup from regular files, so both cgroup versions can be tested on
-    /// any machine.
+    /// Creates a fake single-hierarchy cgroup from regular files, so both cgroup versions can be
+    /// tested on any machine.
     fn cgroup(dir: &Path, version: CgroupVersion, files: &[(&str, &str)]) -> Cgroup {
         for (file, text) in files.iter() {
             fs::write(dir.join(file), text).expect("write");
         }
         let controllers = vec![Controller::Cpu, Controller::Memory, Controller::Pids];
         let dir = dir.to_owned();
-        Cgroup { hierarchies: vec![Hierarchy { version, controllers, mount_point: dir.clone(), dir }] }
+        Cgroup {
+            hierarchies: vec![Hierarchy { version, controllers, mount_point: dir.clone(), dir }],
+        }
     }
 
     fn files(dir: &Path) -> BTreeMap<String, String> {
@@ -332,7 +349,8 @@ mod tests {
             let dir = tempfile::tempdir().expect("a directory");
             let cgroup = cgroup(dir.path(), version, before);
             cgroup.apply_limits(&limits).expect("limits");
-            let expected = expected.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned()));
+            let expected =
+                expected.iter().map(|(file, text)| ((*file).to_owned(), (*text).to_owned()));
             assert_eq!(files(dir.path()), expected.collect());
             let quota = CpuQuota { quota_us: Some(50_000), period_us: 100_000 };
             assert_eq!(cgroup.cpu_quota().expect("quota"), quota);
@@ -387,7 +405,10 @@ mod tests {
         };
         check(
             CgroupVersion::V1,
-            &[("memory.memsw.limit_in_bytes", "5"), ("memory.stat", "cache 9\ntotal_rss 2097152\n")],
+            &[
+                ("memory.memsw.limit_in_bytes", "5"),
+                ("memory.stat", "cache 9\ntotal_rss 2097152\n"),
+            ],
             &[
                 ("cpu.cfs_quota_us", "-1"),
                 ("cpu.shares", "1024"),
@@ -399,7 +420,11 @@ mod tests {
         );
         check(
             CgroupVersion::V2,
-            &[("cpu.max", "5 100000\n"), ("memory.swap.max", "0\n"), ("memory.stat", "anon 2097152\n")],
+            &[
+                ("cpu.max", "5 100000\n"),
+                ("memory.swap.max", "0\n"),
+                ("memory.stat", "anon 2097152\n"),
+            ],
             &[
                 ("cpu.max", "max 100000"),
                 ("memory.low", "0"),
@@ -432,19 +457,24 @@ mod tests {
             .apply_limits(&CgroupLimits { pids: Some(5), ..CgroupLimits::default() })
             .expect_err("gone");
         let path = dir.path().join("gone/pids.max");
-        let expected = format!("failed to write {}: No such file or directory (os error 2)", path.display());
+        let expected =
+            format!("failed to write {}: No such file or directory (os error 2)", path.display());
         assert_eq!(dray_migration::chain(&error), expected);
     }
 
     #[test]
     fn shares_map_to_full_weight_range() {
-        assert_eq!([0, 2, 1024, 262_144, u64::MAX].map(weight_of_shares), [1, 1, 39, 10_000, 10_000]);
+        assert_eq!(
+            [0, 2, 1024, 262_144, u64::MAX].map(weight_of_shares),
+            [1, 1, 39, 10_000, 10_000]
+        );
     }
 
     #[test]
     fn quota_from_millis_is_within_kernel_bounds() {
-        let quotas =
-            [0, 5, 50, 500, 4000].map(CpuQuota::from_millis).map(|quota| (quota.quota_us, quota.period_us));
+        let quotas = [0, 5, 50, 500, 4000]
+            .map(CpuQuota::from_millis)
+            .map(|quota| (quota.quota_us, quota.period_us));
         let small = [(Some(1_000), 1_000_000), (Some(1_000), 200_000), (Some(1_000), 20_000)];
         assert_eq!(quotas[..3], small);
         assert_eq!(quotas[3..], [(Some(10_000), 20_000), (Some(80_000), 20_000)]);

@@ -1,14 +1,16 @@
 //! Reads a container's resource usage from its cgroup.
 //!
-//! `cgroups-rs` isn't used here. Its `memory_stat` and `blkio` panic on a removed cgroup and on large device numbers, it
-//! doesn't support PSI, and its parsers allocate for each key, which adds up in a scrape of a full node.
+//! `cgroups-rs` isn't used here. Its `memory_stat` and `blkio` panic on a removed cgroup and on
+//! large device numbers, it doesn't support PSI, and its parsers allocate for each key, which adds
+//! up in a scrape of a full node.
 
 use std::path::Path;
 
 use super::control::read_existing;
 use super::{Cgroup, CgroupError, CgroupVersion, Controller, Hierarchy};
 
-/// A snapshot of a container's resource usage. Values that the node does not account for are zero or `None`.
+/// A snapshot of a container's resource usage. Values that the node does not account for are zero
+/// or `None`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct CgroupUsage {
     /// Cumulative CPU time across all CPUs, in microseconds.
@@ -35,10 +37,11 @@ pub struct CgroupUsage {
     pub pids: u64,
     /// Number of processes killed by the OOM killer.
     pub oom_kills: u64,
-    /// Disk I/O of the container. `None` without the cgroup v2 `io` controller, because v1 `blkio` counts
-    /// nothing (as of Linux 6.18).
+    /// Disk I/O of the container. `None` without the cgroup v2 `io` controller, because v1 `blkio`
+    /// counts nothing (as of Linux 6.18).
     pub io: Option<IoUsage>,
-    /// Pressure stall information (PSI). `None` if no v2 hierarchy is mounted or the kernel has PSI disabled.
+    /// Pressure stall information (PSI). `None` if no v2 hierarchy is mounted or the kernel has PSI
+    /// disabled.
     pub pressure: Option<Pressure>,
 }
 
@@ -49,8 +52,8 @@ pub struct IoUsage {
     pub written_bytes: u64,
 }
 
-/// Cumulative time, in microseconds, during which at least one of the container's processes stalled on a
-/// resource (PSI "some", see `Documentation/accounting/psi.rst`).
+/// Cumulative time, in microseconds, during which at least one of the container's processes stalled
+/// on a resource (PSI "some", see `Documentation/accounting/psi.rst`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pressure {
     /// Time stalled waiting for a CPU.
@@ -99,11 +102,12 @@ impl Cgroup {
         keyed(&hierarchy.dir, file, "oom_kill")
     }
 
-    /// Whether the container has hit its own memory limit. If not, any OOM kill was caused by the node's
-    /// limit.
+    /// Whether the container has hit its own memory limit. If not, any OOM kill was caused by the
+    /// node's limit.
     pub fn has_reached_memory_limit(&self) -> Result<bool, CgroupError> {
-        /// How far below the memory limit peak usage may be and still count as having reached it. The kernel
-        /// charges memory in batches, so an allocation can fail before the limit is used up.
+        /// How far below the memory limit peak usage may be and still count as having reached it.
+        /// The kernel charges memory in batches, so an allocation can fail before the limit is used
+        /// up.
         const SLACK_BYTES: u64 = 2 << 20;
         let Some(Hierarchy { version, dir, .. }) = self.hierarchy(Controller::Memory) else {
             return Ok(false);
@@ -118,16 +122,19 @@ impl Cgroup {
         })
     }
 
-    /// Reads the cgroup's pressure stall (PSI) files, which the v2 hierarchy provides even if all controllers
-    /// are on v1.
+    /// Reads the cgroup's pressure stall (PSI) files, which the v2 hierarchy provides even if all
+    /// controllers are on v1.
     fn pressure(&self) -> Result<Option<Pressure>, CgroupError> {
-        let Some(tree) = self.hierarchies.iter().find(|hierarchy| hierarchy.version == CgroupVersion::V2)
+        let Some(tree) =
+            self.hierarchies.iter().find(|hierarchy| hierarchy.version == CgroupVersion::V2)
         else {
             return Ok(None);
         };
         // The line for "some" comes first.
-        let waited_us = |file| read_existing(&tree.dir.join(file)).map(|text| fields(&text, "total").next());
-        let all = (waited_us("cpu.pressure")?, waited_us("memory.pressure")?, waited_us("io.pressure")?);
+        let waited_us =
+            |file| read_existing(&tree.dir.join(file)).map(|text| fields(&text, "total").next());
+        let all =
+            (waited_us("cpu.pressure")?, waited_us("memory.pressure")?, waited_us("io.pressure")?);
         let (Some(cpu_us), Some(memory_us), Some(io_us)) = all else { return Ok(None) };
         Ok(Some(Pressure { cpu_us, memory_us, io_us }))
     }
@@ -150,8 +157,8 @@ impl CgroupUsage {
 
     fn read_cpuacct(&mut self, dir: &Path) -> Result<(), CgroupError> {
         let ticks = read_existing(&dir.join("cpuacct.stat"))?;
-        [self.user_us, self.system_us] =
-            ["user", "system"].map(|key| value(&ticks, key) * 1_000_000 / procfs::ticks_per_second());
+        [self.user_us, self.system_us] = ["user", "system"]
+            .map(|key| value(&ticks, key) * 1_000_000 / procfs::ticks_per_second());
         self.cpu_us = number(dir, "cpuacct.usage")? / 1000;
         Ok(())
     }
@@ -162,7 +169,9 @@ impl CgroupUsage {
                 "memory.usage_in_bytes",
                 ["total_inactive_file", "total_active_file", "total_rss", "total_cache"],
             ),
-            CgroupVersion::V2 => ("memory.current", ["inactive_file", "active_file", "anon", "file"]),
+            CgroupVersion::V2 => {
+                ("memory.current", ["inactive_file", "active_file", "anon", "file"])
+            }
         };
         self.memory_bytes = number(&hierarchy.dir, file)?;
         let stat = read_existing(&hierarchy.dir.join("memory.stat"))?;
@@ -193,10 +202,13 @@ fn keyed(dir: &Path, file: &str, key: &str) -> Result<u64, CgroupError> {
 
 /// Returns the value of `key` in the text of a flat-keyed file, or zero.
 fn value(text: &str, key: &str) -> u64 {
-    text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse().ok()).unwrap_or(0)
+    text.lines()
+        .find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse().ok())
+        .unwrap_or(0)
 }
 
-/// Returns each value of `name` in the text of a nested-keyed file (`key name=value name=value` lines).
+/// Returns each value of `name` in the text of a nested-keyed file (`key name=value name=value`
+/// lines).
 fn fields(text: &str, name: &str) -> impl Iterator<Item = u64> {
     text.split_ascii_whitespace()
         .filter_map(move |word| word.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
@@ -226,8 +238,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let place = dir.path().to_owned();
         let controllers = vec![Controller::Io];
-        let hierarchy =
-            Hierarchy { version: CgroupVersion::V2, controllers, mount_point: place.clone(), dir: place };
+        let hierarchy = Hierarchy {
+            version: CgroupVersion::V2,
+            controllers,
+            mount_point: place.clone(),
+            dir: place,
+        };
         assert_eq!(io(&hierarchy).expect("read"), None);
         // The kernel prints a device without statistics on the same line as the next device.
         let text = "7:1 8:0 rbytes=4096 wbytes=512 rios=1 wios=1 dbytes=0 dios=0\n259:70000 rbytes=1 wbytes=0 rios=1\n";

@@ -1,6 +1,5 @@
 //! The agent's handle to one container. Each method sends a request to the container's shim.
 
-use crate::protocol::{Refusal, RequestError, ShimReply, ShimRequest};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -9,20 +8,20 @@ use std::time::Duration;
 use dray_migration::SealedStore;
 use dray_migration::pager::supply::PagerConnection;
 
+use super::events::ContainerEvents;
 use crate::channel::Channel;
 use crate::exec::{Exec, ExecError, ExecJob, ExecRequest};
 use crate::id::InstanceId;
+use crate::pidfd::ProcessHandle;
+use crate::protocol::{Refusal, RequestError, ShimReply, ShimRequest};
 use crate::state::{ContainerPhase, RestoreHook, ShimState};
 
-use super::events::ContainerEvents;
-use crate::pidfd::ProcessHandle;
-
-/// Timeout for a reply from a container's shim. The slowest request, freezing the container, times out after
-/// 5 s.
+/// Timeout for a reply from a container's shim. The slowest request, freezing the container, times
+/// out after 5 s.
 const SHIM_REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A handle to a container's shim. Each request opens its own connection, so the handle can be shared between
-/// threads.
+/// A handle to a container's shim. Each request opens its own connection, so the handle can be
+/// shared between threads.
 #[derive(Debug, Clone)]
 pub struct Container {
     instance: InstanceId,
@@ -36,8 +35,8 @@ pub struct Attachment {
     /// A socket that carries the container's output. Each read returns one packet, which
     /// [`crate::AttachPacket::parse`] decodes.
     pub output: OwnedFd,
-    /// The container's PTY master, or the pipe to its stdin. Only the container's shim may read from this
-    /// descriptor.
+    /// The container's PTY master, or the pipe to its stdin. Only the container's shim may read
+    /// from this descriptor.
     pub input: Option<OwnedFd>,
 }
 
@@ -54,12 +53,14 @@ impl Container {
     /// Queries the container's shim for the container's state.
     ///
     /// # Errors
-    /// Fails if the shim has exited ([`RequestError::Connect`]) or does not respond ([`RequestError::Transport`]).
+    /// Fails if the shim has exited ([`RequestError::Connect`]) or does not respond
+    /// ([`RequestError::Transport`]).
     pub fn status(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Status)
     }
 
-    /// Opens a handle to the container's init process. `None` if it does not exist yet or has exited.
+    /// Opens a handle to the container's init process. `None` if it does not exist yet or has
+    /// exited.
     pub fn init(&self) -> Result<Option<ProcessHandle>, RequestError> {
         let init = self.status()?.init;
         init.map_or(Ok(None), ProcessHandle::open).map_err(|cause| self.transport_error(cause))
@@ -73,8 +74,8 @@ impl Container {
     /// Starts the container's command and returns once `execve` has succeeded.
     ///
     /// # Errors
-    /// [`Refusal::Program`] means that the command could not be executed, and the container has exited with
-    /// the code in that error.
+    /// [`Refusal::Program`] means that the command could not be executed, and the container has
+    /// exited with the code in that error.
     pub fn start(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Start)
     }
@@ -92,15 +93,16 @@ impl Container {
         self.request(&ShimRequest::KillAll)
     }
 
-    /// Hands control of the container's cgroup freezer to the caller until [`Container::resume`], which a
-    /// restarted agent may also call. Meanwhile the container's shim still freezes it when its lease (this
-    /// node's right to run it) expires, but does not thaw it on renewal. Call this before a CRIU dump.
+    /// Hands control of the container's cgroup freezer to the caller until [`Container::resume`],
+    /// which a restarted agent may also call. Meanwhile the container's shim still freezes it when
+    /// its lease (this node's right to run it) expires, but does not thaw it on renewal. Call this
+    /// before a CRIU dump.
     pub fn hold(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Hold)
     }
 
-    /// Freezes the container until [`Container::resume`], regardless of lease renewals or agent restarts.
-    /// Returns once the container is frozen.
+    /// Freezes the container until [`Container::resume`], regardless of lease renewals or agent
+    /// restarts. Returns once the container is frozen.
     ///
     /// # Errors
     /// The shim rejects the request if the container does not freeze within 5 s.
@@ -108,42 +110,45 @@ impl Container {
         self.request(&ShimRequest::Pause)
     }
 
-    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its lease (this
-    /// node's right to run it) has expired.
+    /// Undoes [`Container::hold`] and [`Container::pause`], and thaws the container unless its
+    /// lease (this node's right to run it) has expired.
     pub fn resume(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Resume)
     }
 
-    /// Flushes all pending output of a frozen container to its `logs` directory, so the directory can be
-    /// copied. Logging continues there on resume, or in the copy on restore. Call this after
+    /// Flushes all pending output of a frozen container to its `logs` directory, so the directory
+    /// can be copied. Logging continues there on resume, or in the copy on restore. Call this after
     /// [`Container::hold`] and a freeze.
     ///
     /// # Errors
-    /// The shim rejects the request if the log cannot be written, or [`Container::hold`] was not called.
+    /// The shim rejects the request if the log cannot be written, or [`Container::hold`] was not
+    /// called.
     pub fn flush_output(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::FlushOutput)
     }
 
-    /// Sets the container's lease (this node's right to run it) to expire at `until_ms`, in milliseconds
-    /// since boot ([`dray_linux::clock::boot_ms`]). The container's shim freezes it at that time unless the
-    /// lease is renewed. `None` means no expiry.
+    /// Sets the container's lease (this node's right to run it) to expire at `until_ms`, in
+    /// milliseconds since boot ([`dray_linux::clock::boot_ms`]). The container's shim freezes it at
+    /// that time unless the lease is renewed. `None` means no expiry.
     ///
-    /// The lease is an absolute deadline rather than a duration, so a slow caller or shim cannot extend it.
+    /// The lease is an absolute deadline rather than a duration, so a slow caller or shim cannot
+    /// extend it.
     pub fn lease(&self, until_ms: Option<u64>) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Lease { until_ms })
     }
 
-    /// Starts restoring the container with CRIU and returns immediately. [`Container::events`] reports the
-    /// hooks at which CRIU waits, and the result.
+    /// Starts restoring the container with CRIU and returns immediately. [`Container::events`]
+    /// reports the hooks at which CRIU waits, and the result.
     ///
     /// # Errors
-    /// The shim rejects the request unless the container was created by [`super::Runtime::prepare_restore`].
+    /// The shim rejects the request unless the container was created by
+    /// [`super::Runtime::prepare_restore`].
     pub fn restore(&self) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::Restore { memfds: Vec::new() })
     }
 
-    /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images. The
-    /// container may run before all pages are loaded. [`ShimState::loading_pages`] is set until
+    /// Like [`Container::restore`], but also supplies memory pages that are not in the CRIU images.
+    /// The container may run before all pages are loaded. [`ShimState::loading_pages`] is set until
     /// [`crate::ShimEvent::PagesLoaded`] reports completion.
     pub fn restore_with(&self, mut memory: SealedStore) -> Result<ShimState, RequestError> {
         let (memfds, files): (_, Vec<_>) =
@@ -153,8 +158,9 @@ impl Container {
         self.request_with(&ShimRequest::Restore { memfds }, &fds)
     }
 
-    /// Opens a connection on which the container's pager (userfaultfd handler) requests the memory pages that
-    /// were not among those passed to [`Container::restore_with`]. Closes any previous connection.
+    /// Opens a connection on which the container's pager (userfaultfd handler) requests the memory
+    /// pages that were not among those passed to [`Container::restore_with`]. Closes any previous
+    /// connection.
     ///
     /// # Errors
     /// The shim rejects the request if the container has no missing pages.
@@ -163,17 +169,21 @@ impl Container {
         Ok(PagerConnection::new(channel.into_fd()))
     }
 
-    /// Replies to the hook at which a CRIU restore is waiting. If `proceed` is set the restore continues,
-    /// otherwise it is aborted and cleaned up.
+    /// Replies to the hook at which a CRIU restore is waiting. If `proceed` is set the restore
+    /// continues, otherwise it is aborted and cleaned up.
     ///
     /// # Errors
     /// The shim rejects the request if CRIU is not waiting at `hook`.
-    pub fn reply_to_hook(&self, hook: RestoreHook, proceed: bool) -> Result<ShimState, RequestError> {
+    pub fn reply_to_hook(
+        &self,
+        hook: RestoreHook,
+        proceed: bool,
+    ) -> Result<ShimState, RequestError> {
         self.request(&ShimRequest::HookReply { hook, proceed })
     }
 
-    /// Makes a container that was restored on its original's mounts acquire its file locks. It can't be
-    /// resumed before that.
+    /// Makes a container that was restored on its original's mounts acquire its file locks. It
+    /// can't be resumed before that.
     ///
     /// # Errors
     /// The shim rejects the request while the original holds one of them. It can be repeated.
@@ -210,7 +220,8 @@ impl Container {
     /// The shim rejects the request unless the container is running.
     pub fn attach(&self) -> Result<Attachment, RequestError> {
         let (channel, _, mut fds) = self.exchange(&ShimRequest::Attach, &[])?;
-        rustix::io::ioctl_fionbio(&channel, true).map_err(|errno| self.transport_error(errno.into()))?;
+        rustix::io::ioctl_fionbio(&channel, true)
+            .map_err(|errno| self.transport_error(errno.into()))?;
         Ok(Attachment { output: channel.into_fd(), input: fds.pop() })
     }
 
@@ -257,9 +268,9 @@ impl Container {
         }
     }
 
-    /// Connects to the container's shim. Only a missing socket or a refused connection means that the shim
-    /// has exited. Other errors may be caused by a slow shim or by this process, such as running out of file
-    /// descriptors.
+    /// Connects to the container's shim. Only a missing socket or a refused connection means that
+    /// the shim has exited. Other errors may be caused by a slow shim or by this process, such as
+    /// running out of file descriptors.
     fn connect(&self) -> Result<Channel, RequestError> {
         Channel::connect(&self.run_dir, SHIM_REPLY_TIMEOUT).map_err(|cause| match cause.kind() {
             io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => {

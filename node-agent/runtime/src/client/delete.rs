@@ -1,18 +1,18 @@
 //! Deletes a container and all of its resources. Idempotent, from any state and after any crash.
 
-use crate::bundle::read_bundle;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
+use dray_linux::error::{OsContext, OsError};
 use thiserror::Error;
 
 use super::Runtime;
+use crate::bundle::read_bundle;
 use crate::cgroup::CgroupError;
 use crate::id::InstanceId;
 use crate::pidfd::ProcessHandle;
 use crate::protocol::ShimRequest;
 use crate::removal::remove_tree;
-use dray_linux::error::{OsContext, OsError};
 
 /// Timeout for a container's shim to exit when the container is deleted.
 const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,8 +27,9 @@ pub enum DeleteError {
 }
 
 impl Runtime {
-    /// Kills the container, stops its shim, and removes its cgroup and both its directories, including the
-    /// writable layer, logs and persisted state. Does nothing if the container does not exist.
+    /// Kills the container, stops its shim, and removes its cgroup and both its directories,
+    /// including the writable layer, logs and persisted state. Does nothing if the container does
+    /// not exist.
     ///
     /// # Errors
     /// Fails if a resource could not be removed. The call can be retried.
@@ -51,13 +52,15 @@ impl Runtime {
         Ok(())
     }
 
-    /// Asks a container's shim to kill the container and exit. An unresponsive shim is killed, which also
-    /// kills the container. Returns the shim process, which is idle but may not have exited yet.
+    /// Asks a container's shim to kill the container and exit. An unresponsive shim is killed,
+    /// which also kills the container. Returns the shim process, which is idle but may not have
+    /// exited yet.
     fn stop_shim(&self, instance: &InstanceId) -> io::Result<Option<ProcessHandle>> {
         if let Ok(state) = self.container(instance).request(&ShimRequest::Destroy) {
             return ProcessHandle::open(state.shim);
         }
-        // The shim has exited or is unresponsive. If it persisted no state, it has not created anything yet.
+        // The shim has exited or is unresponsive. If it persisted no state, it has not created
+        // anything yet.
         let recorded = self.last_state(instance).ok().flatten().map(|state| state.shim);
         let shim = recorded.map_or(Ok(None), ProcessHandle::open)?;
         if let Some(shim) = &shim {

@@ -4,9 +4,10 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::time::Duration;
 
+use dray_linux::process::wait_readable;
+
 use crate::channel::Channel;
 use crate::protocol::ShimEvent;
-use dray_linux::process::wait_readable;
 
 /// A stream of container events, starting with the current state. The descriptor is readable when
 /// [`ContainerEvents::next`] won't block, so async callers can poll it.
@@ -32,14 +33,22 @@ impl ContainerEvents {
         Self { channel }
     }
 
-    /// Waits for the container's next lifecycle event. Returns `None` once the container's shim has exited.
-    #[expect(clippy::should_implement_trait, reason = "unlike Iterator::next, this blocks and can fail")]
+    /// Waits for the container's next lifecycle event. Returns `None` once the container's shim has
+    /// exited.
+    #[expect(
+        clippy::should_implement_trait,
+        reason = "unlike Iterator::next, this blocks and can fail"
+    )]
     pub fn next(&mut self) -> io::Result<Option<ShimEvent>> {
         self.channel.receive()
     }
 
     /// Like [`ContainerEvents::next`], but fails with `TimedOut` after `timeout`.
     pub fn next_within(&mut self, timeout: Duration) -> io::Result<Option<ShimEvent>> {
-        if wait_readable(&self.channel, timeout)? { self.next() } else { Err(io::ErrorKind::TimedOut.into()) }
+        if wait_readable(&self.channel, timeout)? {
+            self.next()
+        } else {
+            Err(io::ErrorKind::TimedOut.into())
+        }
     }
 }

@@ -44,8 +44,8 @@ impl Runtime {
         self.send_filesystems(bundle, &ShimRequest::Stage { permit: None })
     }
 
-    /// Gives a container that waits for its restore the very mounts of its original ([`Handover`]). Those
-    /// are in `writable_dir`, in the mount namespace of the process `owner`.
+    /// Gives a container that waits for its restore the very mounts of its original ([`Handover`]).
+    /// Those are in `writable_dir`, in the mount namespace of the process `owner`.
     pub fn take_over_filesystems(
         &self,
         bundle: &Bundle,
@@ -58,12 +58,16 @@ impl Runtime {
 
         create_dir(&bundle.writable_dir, 0o700)?;
         let image = original.writable_layer().image();
-        link_across_mounts(&image, &bundle.writable_layer().image()).path_context("link", &image)?;
+        link_across_mounts(&image, &bundle.writable_layer().image())
+            .path_context("link", &image)?;
         for (mount, dir) in mounts.iter().zip(mount_points(bundle)) {
             attach(mount, &dir).path_context("mount", &dir)?;
         }
 
-        self.send_filesystems(bundle, &ShimRequest::Stage { permit: Some(Handover::permit(writable_dir)) })
+        self.send_filesystems(
+            bundle,
+            &ShimRequest::Stage { permit: Some(Handover::permit(writable_dir)) },
+        )
     }
 
     /// Shows a waiting container's root what has been written to its upper directory, and enforces
@@ -76,7 +80,8 @@ impl Runtime {
 
     /// Frees the memory that a container's tmpfs mounts hold, if the container has exited.
     pub fn free_tmpfs_mounts(&self, instance: &InstanceId) -> Result<(), OsError> {
-        let filesystems = self.bundle(instance).map(|bundle| bundle.filesystems()).unwrap_or_default();
+        let filesystems =
+            self.bundle(instance).map(|bundle| bundle.filesystems()).unwrap_or_default();
 
         for tmpfs in filesystems.iter().filter(|filesystem| !filesystem.is_root()) {
             if std::fs::read_dir(&tmpfs.mount).is_ok_and(|mut files| files.next().is_some()) {
@@ -95,7 +100,8 @@ impl Runtime {
         for filesystem in bundle.filesystems() {
             self.release(&filesystem.mount)?;
         }
-        for private in bundle.layers.iter().filter(|layer| layer.starts_with(&bundle.writable_dir)) {
+        for private in bundle.layers.iter().filter(|layer| layer.starts_with(&bundle.writable_dir))
+        {
             remove_mount(private).path_context("unmount", private)?;
         }
 
@@ -132,11 +138,18 @@ impl Runtime {
 
         let userns = bundle.idmap.map(idmap_namespace).transpose().map_err(io::Error::other)?;
         let _setup = self.device_numbers.guard_setup();
-        attach(create_overlay(bundle, userns.as_ref()).map_err(io::Error::other)?, &bundle.root_dir())
+        attach(
+            create_overlay(bundle, userns.as_ref()).map_err(io::Error::other)?,
+            &bundle.root_dir(),
+        )
     }
 
     /// Gives a waiting shim, which has its own mount namespace, the container's file systems.
-    pub(super) fn send_filesystems(&self, bundle: &Bundle, request: &ShimRequest) -> Result<(), CreateError> {
+    pub(super) fn send_filesystems(
+        &self,
+        bundle: &Bundle,
+        request: &ShimRequest,
+    ) -> Result<(), CreateError> {
         let mut mounts = Vec::new();
         for filesystem in bundle.filesystems() {
             mounts.push(clone_mount(&filesystem.mount)?);
@@ -161,7 +174,9 @@ impl Runtime {
 
         for (index, filesystem) in bundle.filesystems().iter().enumerate() {
             let mount = chooser.create(minors, index, || match &filesystem.tmpfs {
-                Some(plan) => rootfs::tmpfs(&plan.destination, &plan.data, plan.attributes, bundle.root_id()),
+                Some(plan) => {
+                    rootfs::tmpfs(&plan.destination, &plan.data, plan.attributes, bundle.root_id())
+                }
                 None => create_overlay(bundle, userns.as_ref()),
             })?;
             attach(mount, &filesystem.mount).path_context("mount", &filesystem.mount)?;
@@ -175,7 +190,8 @@ impl Runtime {
             return Ok(());
         }
         if is_mount_point(mount) {
-            // Unmounting would flush the files too, but while other containers wait for their numbers.
+            // Unmounting would flush the files too, but while other containers wait for their
+            // numbers.
             let _failed_layer = File::open(mount).map(syncfs);
         }
 
@@ -186,20 +202,28 @@ impl Runtime {
 
 fn open_writable_layer(bundle: &Bundle) -> Result<(), CreateError> {
     let layer = bundle.writable_layer();
-    let opened = layer.number_from(FIRST_CONTAINER_INODE).and_then(|()| layer.limit(bundle.writable_bytes));
+    let opened =
+        layer.number_from(FIRST_CONTAINER_INODE).and_then(|()| layer.limit(bundle.writable_bytes));
     Ok(opened.map_err(dray_volume::CreateError::from)?)
 }
 
-/// Mounts an overlay on a thread of its own, whose directory, credentials and namespace that changes.
+/// Mounts an overlay on a thread of its own, whose directory, credentials and namespace that
+/// changes.
 fn create_overlay(bundle: &Bundle, userns: Option<&OwnedFd>) -> Result<OwnedFd, RootfsError> {
     on_own_thread(|| rootfs::overlay(bundle, userns.map(AsFd::as_fd))).context("start a thread")?
 }
 
 fn mount_points(bundle: &Bundle) -> Vec<PathBuf> {
-    bundle.filesystems().into_iter().map(|own| own.mount).chain([bundle.writable_layer().files()]).collect()
+    bundle
+        .filesystems()
+        .into_iter()
+        .map(|own| own.mount)
+        .chain([bundle.writable_layer().files()])
+        .collect()
 }
 
-/// Moves this thread into the mount namespace of `owner`, from where alone its mounts can be copied.
+/// Moves this thread into the mount namespace of `owner`, from where alone its mounts can be
+/// copied.
 fn clone_mounts_of(owner: u32, paths: &[PathBuf]) -> Result<Vec<OwnedFd>, OsError> {
     let namespace =
         File::open(format!("/proc/{owner}/ns/mnt")).context("open the source's mount namespace")?;

@@ -20,7 +20,8 @@ use crate::protocol::{RequestError, ShimRequest};
 use crate::rootfs::{self, MountSteps};
 
 impl Runtime {
-    /// Creates a blank init in a container that waits for its restore. Its mount points must have arrived.
+    /// Creates a blank init in a container that waits for its restore. Its mount points must have
+    /// arrived.
     pub fn create_blank(&self, bundle: &Bundle) -> Result<(), CreateError> {
         ensure_volumes_are_leaves(bundle).context("leave out the volumes")?;
 
@@ -28,7 +29,8 @@ impl Runtime {
         self.send_filesystems(bundle, &ShimRequest::CreateBlank)
     }
 
-    /// Shows a container's root what has been written to its upper directory, except at paths in use.
+    /// Shows a container's root what has been written to its upper directory, except at paths in
+    /// use.
     pub fn refresh_root(&self, bundle: &Bundle) -> io::Result<()> {
         refresh_overlay(&bundle.root_dir())
     }
@@ -36,7 +38,8 @@ impl Runtime {
     /// Mounts the volumes in the namespace of a blank init, once they are complete.
     pub fn attach_volumes(&self, bundle: &Bundle, init: i32) -> io::Result<()> {
         let userns = open_user_namespace(init).map_err(io::Error::other)?;
-        let volumes = rootfs::prepare_volumes(bundle, Some(userns.as_fd())).map_err(io::Error::other)?;
+        let volumes =
+            rootfs::prepare_volumes(bundle, Some(userns.as_fd())).map_err(io::Error::other)?;
         if volumes.mounts.is_empty() {
             return Ok(());
         }
@@ -49,8 +52,9 @@ impl Runtime {
         self.container(&bundle.instance).request(&ShimRequest::DiscardBlank).map(drop)
     }
 
-    /// Hands complete, frozen processes to their shim, which waits at [`crate::RestoreHook::PostRestore`].
-    /// [`crate::Container::take_locks`] gives them the `locks` later.
+    /// Hands complete, frozen processes to their shim, which waits at
+    /// [`crate::RestoreHook::PostRestore`]. [`crate::Container::take_locks`] gives them the `locks`
+    /// later.
     pub fn adopt_blank(&self, bundle: &Bundle, locks: Vec<HeldLock>) -> Result<(), RequestError> {
         self.container(&bundle.instance).request(&ShimRequest::AdoptBlank { locks }).map(drop)
     }
@@ -80,7 +84,13 @@ fn enter_and_attach(init: i32, volumes: &MountSteps) -> io::Result<()> {
 }
 
 fn attach_at(mount: impl AsFd, path: &Path) -> io::Result<()> {
-    let point = openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+    let point = openat2(
+        CWD,
+        path,
+        OFlags::PATH | OFlags::CLOEXEC,
+        Mode::empty(),
+        ResolveFlags::NO_SYMLINKS,
+    )?;
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     Ok(move_mount(mount, "", point, "", flags)?)
 }

@@ -1,13 +1,17 @@
 //! The exec helper process, which forks the command into the container and waits for it.
 //!
-//! The helper itself stays outside the container. Only its children are created in the container's PID
-//! namespace.
+//! The helper itself stays outside the container. Only its children are created in the container's
+//! PID namespace.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
+use dray_linux::process::{wait_either, wait_readable};
+use dray_migration::Freezer;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_dumpable, set_pdeathsig};
 use nix::sys::signal::{SigSet, Signal, killpg};
@@ -26,16 +30,12 @@ use crate::protocol::{Refusal, refused};
 use crate::state::exit_of;
 use crate::sys::{close_all_but, default_signal_actions, send_signal, take_stdin};
 use crate::terminal::{connect_stdio, connect_terminal, open_terminal};
-use dray_linux::error::{OsContext, OsError};
-use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
-use dray_linux::process::{wait_either, wait_readable};
-use dray_migration::Freezer;
 
 /// Timeout for an exec command to exit after it has been killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Entry point of the helper process that runs a command in a container. Its stdin is the control socket to
-/// the caller.
+/// Entry point of the helper process that runs a command in a container. Its stdin is the control
+/// socket to the caller.
 pub(crate) fn run() -> ExitCode {
     let Ok(control) = take_stdin().map(Channel::new) else { return ExitCode::FAILURE };
     let (job, fds) = match control.receive_with::<HelperRequest>() {
@@ -76,14 +76,15 @@ struct Launcher<'a> {
 }
 
 fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<RunningCommand, Refusal> {
-    // The child inherits this flag. Until it execs, it runs in the container with a copy of the helper's host
-    // memory.
+    // The child inherits this flag. Until it execs, it runs in the container with a copy of the
+    // helper's host memory.
     set_dumpable(false).context("make the exec helper non-dumpable")?;
     let mut bundle = read_bundle(&job.instance_dir).ok_or_else(not_running)?;
-    // Also inherited: the command must not be better protected from the OOM killer than its container.
-    // Lowering the score may not be permitted.
+    // Also inherited: the command must not be better protected from the OOM killer than its
+    // container. Lowering the score may not be permitted.
     let score = bundle.spec.process().as_ref().and_then(|process| process.oom_score_adj());
-    let _set_or_not_allowed = std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
+    let _set_or_not_allowed =
+        std::fs::write("/proc/self/oom_score_adj", score.unwrap_or(0).to_string());
     bundle.load_secret_env().context("read the secret environment variables")?;
     let init = ProcessHandle::open(job.init).context("open the container's init process")?;
     let init = init.ok_or_else(not_running)?;
@@ -93,12 +94,17 @@ fn start(job: &ExecJob, pipes: Vec<OwnedFd>, control: &Channel) -> Result<Runnin
         return Err(frozen());
     }
     let freezer = bundle.cgroup.freezer_dir().and_then(|dir| Freezer::at(dir).ok());
-    let _exec_lock = freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
-    let joiner =
-        bundle.cgroup.subgroup_of(init.pid()).and_then(|cgroup| cgroup.open_joiner()).map_err(refused)?;
+    let _exec_lock =
+        freezer.as_ref().map(Freezer::lock_for_exec).transpose().map_err(|_| frozen())?;
+    let joiner = bundle
+        .cgroup
+        .subgroup_of(init.pid())
+        .and_then(|cgroup| cgroup.open_joiner())
+        .map_err(refused)?;
     // Affects only children forked from now on. The child joins the other namespaces itself.
     setns(init.as_fd(), CloneFlags::CLONE_NEWPID).context("enter the container's PID namespace")?;
-    let (command, master) = Launcher { bundle, init, request: &job.request, pipes }.spawn(joiner, control)?;
+    let (command, master) =
+        Launcher { bundle, init, request: &job.request, pipes }.spawn(joiner, control)?;
     let master: Vec<BorrowedFd<'_>> = master.iter().map(AsFd::as_fd).collect();
     control.send_with(&HelperEvent::Started, &master).context("notify the caller")?;
     Ok(command)
@@ -109,8 +115,8 @@ fn not_running() -> Refusal {
 }
 
 impl Launcher<'_> {
-    /// Forks the child and waits until it has executed the command. Returns the process and its PTY master,
-    /// if any.
+    /// Forks the child and waits until it has executed the command. Returns the process and its PTY
+    /// master, if any.
     fn spawn(
         self,
         joiner: CgroupJoiner,
@@ -121,7 +127,8 @@ impl Launcher<'_> {
         match clone3(&options).context("fork")? {
             Forked::Child => {
                 drop(ours);
-                let Err(refusal) = self.prepare(joiner, &theirs).and_then(|command| Ok(command.execute()?));
+                let Err(refusal) =
+                    self.prepare(joiner, &theirs).and_then(|command| Ok(command.execute()?));
                 let _sent = theirs.send(&ChildMessage::Failed { refusal });
                 exit_now(125)
             }
@@ -135,7 +142,8 @@ impl Launcher<'_> {
     }
 
     fn prepare(&self, joiner: CgroupJoiner, channel: &Channel) -> Result<ResolvedCommand, Refusal> {
-        // Join the cgroup first, so that all work the container can influence counts against its limits.
+        // Join the cgroup first, so that all work the container can influence counts against its
+        // limits.
         joiner.join()?;
         self.enter().context("enter the container's namespaces")?;
         let needed: Vec<BorrowedFd<'_>> =
@@ -157,7 +165,11 @@ impl Launcher<'_> {
             | CloneFlags::CLONE_NEWNET
             | CloneFlags::CLONE_NEWCGROUP
             | CloneFlags::from_bits_retain(libc::CLONE_NEWTIME);
-        let user = if self.bundle.idmap.is_some() { CloneFlags::CLONE_NEWUSER } else { CloneFlags::empty() };
+        let user = if self.bundle.idmap.is_some() {
+            CloneFlags::CLONE_NEWUSER
+        } else {
+            CloneFlags::empty()
+        };
         setns(self.init.as_fd(), all | user)?;
         become_root()?;
         // Changing credentials clears the parent-death signal.
@@ -179,8 +191,8 @@ impl Launcher<'_> {
     }
 }
 
-/// Reads the forked child's messages until it execs, which closes its socket. Also returns if the caller
-/// disconnects, because the container can SIGSTOP the child before the exec.
+/// Reads the forked child's messages until it execs, which closes its socket. Also returns if the
+/// caller disconnects, because the container can SIGSTOP the child before the exec.
 fn wait_for_exec(channel: &Channel, control: &Channel) -> Result<Option<OwnedFd>, Refusal> {
     let mut master = None;
     loop {
@@ -208,18 +220,21 @@ fn process_of(bundle: &Bundle, request: &ExecRequest) -> Option<oci_spec::runtim
     Some(process)
 }
 
-/// Forwards signals until the command exits. If the caller disconnects, kills the command and returns `None`.
+/// Forwards signals until the command exits. If the caller disconnects, kills the command and
+/// returns `None`.
 fn supervise(command: &RunningCommand, control: &Channel) -> Option<HelperEvent> {
     loop {
         let [has_exited, _] = wait_either(&command.fd, control).ok()?;
         if has_exited {
-            let status = waitid(WaitId::PidFd(command.fd.as_fd()), WaitIdOptions::EXITED).ok().flatten()?;
+            let status =
+                waitid(WaitId::PidFd(command.fd.as_fd()), WaitIdOptions::EXITED).ok().flatten()?;
             let (code, signal) = exit_of(&status);
             return Some(HelperEvent::Exited { exit: ExecExit { code, signal } });
         }
         match control.receive::<HelperRequest>() {
             Ok(Some(HelperRequest::Signal { signal })) => {
-                // Ignore errors: the command may have just exited, or the signal number may be invalid.
+                // Ignore errors: the command may have just exited, or the signal number may be
+                // invalid.
                 let _gone = send_signal(command.fd.as_fd(), signal);
             }
             Ok(Some(HelperRequest::Run { .. }) | None) | Err(_) => {
@@ -230,8 +245,9 @@ fn supervise(command: &RunningCommand, control: &Channel) -> Option<HelperEvent>
     }
 }
 
-/// Kills the command's process group and waits for the command to exit, because the caller may checkpoint the
-/// container next. In a frozen container the command exits later, and the wait times out.
+/// Kills the command's process group and waits for the command to exit, because the caller may
+/// checkpoint the container next. In a frozen container the command exits later, and the wait times
+/// out.
 fn kill(command: &RunningCommand) {
     // `killpg` finds nothing if the command is not a process group leader yet.
     let _gone = killpg(command.pid, Signal::SIGKILL);

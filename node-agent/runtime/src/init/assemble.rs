@@ -6,12 +6,13 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use dray_linux::error::{OsContext, OsError};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
 use rustix::fs::{CWD, FileType};
 use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsmount, fsopen, move_mount,
-    open_tree,
+    FsMountFlags, FsOpenFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsmount, fsopen,
+    move_mount, open_tree,
 };
 
 use super::InitProgram;
@@ -22,10 +23,9 @@ use crate::protocol::Refusal;
 use crate::rootfs::{MountAction, MountStep, Rootfs, attribute_flags, set_data, set_read_only};
 use crate::state::{ExternalMount, MountBacking};
 use crate::sys::MountDepth;
-use dray_linux::error::{OsContext, OsError};
 
-/// Assembles the root filesystem and pivots into it, closing all of `rootfs`. Returns the masked paths, which
-/// a checkpoint needs.
+/// Assembles the root filesystem and pivots into it, closing all of `rootfs`. Returns the masked
+/// paths, which a checkpoint needs.
 pub(super) fn assemble(
     bundle: &Bundle,
     rootfs: Rootfs,
@@ -34,8 +34,8 @@ pub(super) fn assemble(
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .context("make mounts private")?;
     let root = rootfs.root.as_fd();
-    // Mount over the current root, because the container's root user may not have access to any other host
-    // directory.
+    // Mount over the current root, because the container's root user may not have access to any
+    // other host directory.
     attach(root, "/", CWD).context("attach the root filesystem")?;
     let mut mounts = rootfs.submounts.mounts.iter();
     for step in rootfs.submounts.steps.iter() {
@@ -60,23 +60,24 @@ pub(super) fn assemble(
     Ok(masked)
 }
 
-/// Creates or attaches one of the container's mounts under `root`. `mounts` yields the remaining detached
-/// mounts.
+/// Creates or attaches one of the container's mounts under `root`. `mounts` yields the remaining
+/// detached mounts.
 fn apply_mount_step<'a>(
     root: BorrowedFd<'_>,
     step: &MountStep,
     mounts: &mut impl Iterator<Item = &'a OwnedFd>,
 ) -> Result<(), Refusal> {
     let path = step.destination.as_path();
-    let missing = || OsError::new(format!("find the mount for {}", path.display()), io::ErrorKind::NotFound);
+    let missing =
+        || OsError::new(format!("find the mount for {}", path.display()), io::ErrorKind::NotFound);
     let made;
     let (mount, links) = match &step.action {
         MountAction::Attach(MountBacking::Tmpfs | MountBacking::Bind) => {
             (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Followed)
         }
-        MountAction::Attach(MountBacking::Devices | MountBacking::NullFile | MountBacking::EmptyDir) => {
-            (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Refused)
-        }
+        MountAction::Attach(
+            MountBacking::Devices | MountBacking::NullFile | MountBacking::EmptyDir,
+        ) => (mounts.next().ok_or_else(missing)?, SymlinkPolicy::Refused),
         MountAction::Create { fs, attributes, data } => {
             made = create_kernel_fs(*fs, *attributes, data).path_context("mount", path)?;
             (&made, SymlinkPolicy::Refused)
@@ -84,10 +85,10 @@ fn apply_mount_step<'a>(
     };
     let target = open_or_create(root, path, links, kind_of(mount).path_context("inspect", path)?);
     let target = target.map_err(|cause| mount_point_error("create mount point", path, cause))?;
-    // A symlink in a volume has not been validated earlier, so check the resolved path. The host's /proc is
-    // still mounted.
-    let real =
-        std::fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd())).path_context("inspect", path)?;
+    // A symlink in a volume has not been validated earlier, so check the resolved path. The host's
+    // /proc is still mounted.
+    let real = std::fs::read_link(format!("/proc/self/fd/{}", target.as_raw_fd()))
+        .path_context("inspect", path)?;
     if real != path && is_reserved(&real) {
         return Err(symlink_in_mount_point(path));
     }
@@ -114,15 +115,23 @@ fn kind_of(mount: &OwnedFd) -> io::Result<MountPointKind> {
     Ok(if is_dir { MountPointKind::Directory } else { MountPointKind::File })
 }
 
-/// Attaches a detached mount at `path` relative to `target`, or at `target` itself if `path` is empty.
+/// Attaches a detached mount at `path` relative to `target`, or at `target` itself if `path` is
+/// empty.
 fn attach(mount: BorrowedFd<'_>, path: &str, target: BorrowedFd<'_>) -> io::Result<()> {
-    let target_flag =
-        if path.is_empty() { MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH } else { MoveMountFlags::empty() };
+    let target_flag = if path.is_empty() {
+        MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH
+    } else {
+        MoveMountFlags::empty()
+    };
     Ok(move_mount(mount, "", target, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | target_flag)?)
 }
 
 /// Creates a detached kernel filesystem, such as procfs, bound to this process's namespaces.
-fn create_kernel_fs(fs: KernelFs, attributes: u64, data: &[(String, Option<String>)]) -> io::Result<OwnedFd> {
+fn create_kernel_fs(
+    fs: KernelFs,
+    attributes: u64,
+    data: &[(String, Option<String>)],
+) -> io::Result<OwnedFd> {
     let context = fsopen(fs.name(), FsOpenFlags::FSOPEN_CLOEXEC)?;
     set_data(&context, data, 0)?;
     fsconfig_create(&context)?;
@@ -136,37 +145,47 @@ fn write_seed(root: BorrowedFd<'_>, file: &SeedFile) -> Result<(), Refusal> {
         let symlinks = if is_executable { SymlinkPolicy::Refused } else { SymlinkPolicy::Followed };
         let target = open_or_create(root, &file.path, symlinks, MountPointKind::File)?;
         // The image controls this path, so it may be a FIFO or a symlink to a file in a volume.
-        let is_own =
-            [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC].contains(&rustix::fs::fstatfs(&target)?.f_type);
-        if !is_own || FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode) != FileType::RegularFile {
-            return if is_executable { Err(io::Error::other("not a regular file")) } else { Ok(()) };
+        let is_own = [libc::OVERLAYFS_SUPER_MAGIC, libc::TMPFS_MAGIC]
+            .contains(&rustix::fs::fstatfs(&target)?.f_type);
+        if !is_own
+            || FileType::from_raw_mode(rustix::fs::fstat(&target)?.st_mode) != FileType::RegularFile
+        {
+            return if is_executable {
+                Err(io::Error::other("not a regular file"))
+            } else {
+                Ok(())
+            };
         }
-        // Reopen through the descriptor that was resolved inside the root. The host's /proc is still mounted.
+        // Reopen through the descriptor that was resolved inside the root. The host's /proc is
+        // still mounted.
         let path = format!("/proc/self/fd/{}", target.as_raw_fd());
         let mut open = OpenOptions::new().write(true).truncate(true).open(path)?;
         let mode = match &file.content {
             SeedContent::Text(text) => open.write_all(text.as_bytes()).map(|()| 0o644)?,
-            SeedContent::Executable(source) => open.write_all(&std::fs::read(source)?).map(|()| 0o755)?,
+            SeedContent::Executable(source) => {
+                open.write_all(&std::fs::read(source)?).map(|()| 0o755)?
+            }
         };
         open.set_permissions(Permissions::from_mode(mode))
     };
     Ok(write().path_context("write", &file.path)?)
 }
 
-/// Creates the container's working directory if the container image lacks it. It is owned by root, as in
-/// Docker.
+/// Creates the container's working directory if the container image lacks it. It is owned by root,
+/// as in Docker.
 fn ensure_working_directory(root: BorrowedFd<'_>, bundle: &Bundle) {
     if let Some(process) = bundle.spec.process() {
         // A failure is reported later, when changing into the directory fails.
-        let _made = open_or_create(root, process.cwd(), SymlinkPolicy::Followed, MountPointKind::Directory);
+        let _made =
+            open_or_create(root, process.cwd(), SymlinkPolicy::Followed, MountPointKind::Directory);
     }
 }
 
 /// Pivots into `root` and detaches the old root.
 fn pivot_into(root: BorrowedFd<'_>) -> io::Result<()> {
     fchdir(root)?;
-    // This stacks the old root on top of the new one, from where it can be unmounted (pivot_root(2),
-    // "pivot_root(".", ".")").
+    // This stacks the old root on top of the new one, from where it can be unmounted
+    // (pivot_root(2), "pivot_root(".", ".")").
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     Ok(nix::unistd::chdir("/")?)
@@ -176,8 +195,9 @@ fn pivot_into(root: BorrowedFd<'_>) -> io::Result<()> {
 fn make_read_only(root: BorrowedFd<'_>, path: &Path) -> Result<(), Refusal> {
     let Some(target) = open_existing(root, path)? else { return Ok(()) };
     let cover = || {
-        let flags =
-            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_RECURSIVE;
         let copy = open_tree(&target, "", flags | OpenTreeFlags::AT_EMPTY_PATH)?;
         set_read_only(copy.as_fd(), MountDepth::Tree)?;
         attach(copy.as_fd(), "", target.as_fd())
@@ -215,7 +235,8 @@ fn mask_all(
 }
 
 fn attach_copy(of: &Path, target: BorrowedFd<'_>) -> io::Result<()> {
-    let copy = open_tree(CWD, of, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+    let copy =
+        open_tree(CWD, of, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
     attach(copy.as_fd(), "", target)
 }
 
@@ -223,7 +244,9 @@ fn attach_copy(of: &Path, target: BorrowedFd<'_>) -> io::Result<()> {
 fn open_existing(root: BorrowedFd<'_>, path: &Path) -> Result<Option<OwnedFd>, Refusal> {
     match open(root, path, SymlinkPolicy::Refused) {
         Ok(target) => Ok(Some(target)),
-        Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(cause)
+            if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
             Ok(None)
         }
         Err(cause) => Err(mount_point_error("inspect", path, cause)),

@@ -1,4 +1,5 @@
-//! Replaces init with a program that only waits. The exec leaves nothing of the shim in the process.
+//! Replaces init with a program that only waits. The exec leaves nothing of the shim in the
+//! process.
 
 use std::convert::Infallible;
 use std::ffi::CStr;

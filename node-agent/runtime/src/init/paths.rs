@@ -20,8 +20,8 @@ pub(super) enum MountPointKind {
 pub(super) enum SymlinkPolicy {
     /// Symlinks are followed, but can't lead out of the container's root filesystem.
     Followed,
-    /// Symlinks are rejected. Used for mounts such as `/proc` and `/dev`, which must be at the exact path
-    /// because applications trust their contents.
+    /// Symlinks are rejected. Used for mounts such as `/proc` and `/dev`, which must be at the
+    /// exact path because applications trust their contents.
     Refused,
 }
 
@@ -33,7 +33,8 @@ pub(super) fn open(root: BorrowedFd<'_>, path: &Path, links: SymlinkPolicy) -> i
     };
     loop {
         match openat2(root, relative(path), OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), inside) {
-            // Retry: the kernel could not rule out that a concurrent rename escaped the root (openat2(2)).
+            // Retry: the kernel could not rule out that a concurrent rename escaped the root
+            // (openat2(2)).
             Err(Errno::AGAIN) => {}
             opened => return Ok(opened?),
         }
@@ -64,15 +65,16 @@ fn create(parent: BorrowedFd<'_>, name: &OsStr, kind: MountPointKind) -> io::Res
     match kind {
         MountPointKind::Directory => mkdirat(parent, name, Mode::from_raw_mode(0o755))?,
         MountPointKind::File => {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let flags =
+                OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             drop(openat(parent, name, flags, Mode::from_raw_mode(0o644))?);
         }
     }
     Ok(())
 }
 
-/// Maps an empty path to the root. Absolute paths need no change, because the kernel resolves them inside the
-/// root.
+/// Maps an empty path to the root. Absolute paths need no change, because the kernel resolves them
+/// inside the root.
 fn relative(path: &Path) -> &Path {
     if path.as_os_str().is_empty() { Path::new("/") } else { path }
 }
@@ -93,8 +95,13 @@ mod tests {
     #[test]
     fn creates_missing_paths_inside_root() {
         let (dir, fd) = root();
-        open_or_create(fd.as_fd(), Path::new("/a/b/c"), SymlinkPolicy::Followed, MountPointKind::Directory)
-            .expect("made");
+        open_or_create(
+            fd.as_fd(),
+            Path::new("/a/b/c"),
+            SymlinkPolicy::Followed,
+            MountPointKind::Directory,
+        )
+        .expect("made");
         open_or_create(fd.as_fd(), Path::new("/a/f"), SymlinkPolicy::Refused, MountPointKind::File)
             .expect("made");
         assert!(dir.path().join("a/b/c").is_dir() && dir.path().join("a/f").is_file());
@@ -107,8 +114,13 @@ mod tests {
         symlink("/etc", dir.path().join("absolute")).expect("link");
         symlink("../../../../etc", dir.path().join("upwards")).expect("link");
         for path in ["/absolute/made", "/upwards/made-too"] {
-            open_or_create(fd.as_fd(), Path::new(path), SymlinkPolicy::Followed, MountPointKind::Directory)
-                .expect("inside");
+            open_or_create(
+                fd.as_fd(),
+                Path::new(path),
+                SymlinkPolicy::Followed,
+                MountPointKind::Directory,
+            )
+            .expect("inside");
             let refused = open_or_create(
                 fd.as_fd(),
                 Path::new(path),
@@ -124,8 +136,12 @@ mod tests {
     fn does_not_create_through_dangling_symlink() {
         let (dir, fd) = root();
         symlink("/nowhere", dir.path().join("link")).expect("link");
-        let refused =
-            open_or_create(fd.as_fd(), Path::new("/link"), SymlinkPolicy::Followed, MountPointKind::File);
+        let refused = open_or_create(
+            fd.as_fd(),
+            Path::new("/link"),
+            SymlinkPolicy::Followed,
+            MountPointKind::File,
+        );
         assert_eq!(refused.expect_err("refused").kind(), io::ErrorKind::AlreadyExists);
     }
 }

@@ -36,9 +36,13 @@ impl CommandError {
     }
 }
 
-/// Resolves `args[0]` to an executable under the calling process's root directory. Relative paths start at
-/// `directory`.
-pub(super) fn find(args: &[String], env: &[String], directory: &str) -> Result<CString, CommandError> {
+/// Resolves `args[0]` to an executable under the calling process's root directory. Relative paths
+/// start at `directory`.
+pub(super) fn find(
+    args: &[String],
+    env: &[String],
+    directory: &str,
+) -> Result<CString, CommandError> {
     let name = args.first().filter(|name| !name.is_empty()).ok_or(CommandError::Empty)?;
     let mut seen_unexecutable = false;
     for candidate in command_candidates(name, env, Path::new(directory)) {
@@ -48,19 +52,23 @@ pub(super) fn find(args: &[String], env: &[String], directory: &str) -> Result<C
             None => {}
         }
     }
-    let error = if seen_unexecutable { CommandError::NotExecutable } else { CommandError::NotFound };
+    let error =
+        if seen_unexecutable { CommandError::NotExecutable } else { CommandError::NotFound };
     Err(error(name.clone()))
 }
 
-/// Returns the paths to try for the command `name`, in search order. `PATH` comes from `env`, and `directory`
-/// is the working directory.
+/// Returns the paths to try for the command `name`, in search order. `PATH` comes from `env`, and
+/// `directory` is the working directory.
 #[must_use]
 pub fn command_candidates(name: &str, env: &[String], directory: &Path) -> Vec<PathBuf> {
     if name.contains('/') {
         return vec![directory.join(name)];
     }
     let path = env.iter().rev().find_map(|var| var.strip_prefix("PATH=")).unwrap_or(DEFAULT_PATH);
-    path.split(':').filter(|dir| !dir.is_empty()).map(|dir| directory.join(dir).join(name)).collect()
+    path.split(':')
+        .filter(|dir| !dir.is_empty())
+        .map(|dir| directory.join(dir).join(name))
+        .collect()
 }
 
 /// Whether `path` is a regular file with any execute bit set. `None` if it does not exist.
@@ -70,7 +78,10 @@ fn executable(path: &Path) -> Option<bool> {
 }
 
 /// Converts strings to C strings, rejecting embedded NUL bytes.
-pub(crate) fn c_strings(what: &'static str, texts: &[String]) -> Result<Vec<CString>, CommandError> {
+pub(crate) fn c_strings(
+    what: &'static str,
+    texts: &[String],
+) -> Result<Vec<CString>, CommandError> {
     texts.iter().enumerate().map(|(index, text)| c_string(what, index, text)).collect()
 }
 
@@ -85,7 +96,11 @@ mod tests {
     fn check(args: &[&str], env: &[&str], directory: &str, expected: Result<&str, CommandError>) {
         let owned = |texts: &[&str]| texts.iter().map(|&text| text.to_owned()).collect::<Vec<_>>();
         let found = find(&owned(args), &owned(env), directory);
-        assert_eq!(found, expected.map(|path| CString::new(path).expect("no NUL")), "{args:?} {env:?}");
+        assert_eq!(
+            found,
+            expected.map(|path| CString::new(path).expect("no NUL")),
+            "{args:?} {env:?}"
+        );
     }
 
     #[test]
@@ -105,6 +120,9 @@ mod tests {
     #[test]
     fn nul_byte_error_names_position() {
         let args = ["sh".to_owned(), "a\0b".to_owned()];
-        assert_eq!(c_strings("argument", &args), Err(CommandError::Nul { what: "argument", index: 1 }));
+        assert_eq!(
+            c_strings("argument", &args),
+            Err(CommandError::Nul { what: "argument", index: 1 })
+        );
     }
 }

@@ -28,8 +28,8 @@ pub enum UserError {
     NoGroup(String),
 }
 
-/// Resolves `user` or `user:group` against the contents of `/etc/passwd` and `/etc/group`. Returns the UID
-/// followed by all GIDs.
+/// Resolves `user` or `user:group` against the contents of `/etc/passwd` and `/etc/group`. Returns
+/// the UID followed by all GIDs.
 pub fn user_ids(user: &str, passwd: &str, group: &str) -> Result<Vec<u32>, UserError> {
     let Identity { uid, groups, .. } = resolve(user, passwd, group)?;
     Ok([uid].into_iter().chain(groups).collect())
@@ -40,18 +40,23 @@ impl Identity {
     pub(crate) fn from_spec(user: &oci_spec::runtime::User) -> Self {
         let groups = with_primary(user.gid(), user.additional_gids().clone().unwrap_or_default());
         let home = Passwd::find_uid(&read("/etc/passwd"), user.uid()).map(|entry| entry.home);
-        Self { uid: user.uid(), gid: user.gid(), groups, home: home.or_else(|| Some("/".to_owned())) }
+        Self {
+            uid: user.uid(),
+            gid: user.gid(),
+            groups,
+            home: home.or_else(|| Some("/".to_owned())),
+        }
     }
 
-    /// Looks up `user` or `user:group`, each a name or a number, in `/etc/passwd` and `/etc/group` under the
-    /// calling process's root directory.
+    /// Looks up `user` or `user:group`, each a name or a number, in `/etc/passwd` and `/etc/group`
+    /// under the calling process's root directory.
     pub(crate) fn look_up(text: &str) -> Result<Self, UserError> {
         resolve(text, &read("/etc/passwd"), &read("/etc/group"))
     }
 }
 
-/// Reads a passwd or group file. Returns an empty string if it is missing or not a regular file, because the
-/// container could plant a FIFO that blocks forever.
+/// Reads a passwd or group file. Returns an empty string if it is missing or not a regular file,
+/// because the container could plant a FIFO that blocks forever.
 fn read(path: &str) -> String {
     let read = || {
         let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
@@ -70,7 +75,8 @@ fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError>
         None => (text, None),
     };
     let user = if user.is_empty() { "0" } else { user };
-    let entry = Passwd::find_name(passwd, user).or_else(|| Passwd::find_uid(passwd, user.parse().ok()?));
+    let entry =
+        Passwd::find_name(passwd, user).or_else(|| Passwd::find_uid(passwd, user.parse().ok()?));
     let entry = match (entry, user.parse()) {
         (Some(entry), _) => entry,
         // A numeric UID needs no passwd entry. Its GID then defaults to 0, as in other runtimes.
@@ -85,8 +91,8 @@ fn resolve(text: &str, passwd: &str, group: &str) -> Result<Identity, UserError>
     Ok(Identity { uid: entry.uid, gid, groups: with_primary(gid, others), home: Some(entry.home) })
 }
 
-/// Adds the primary group to the supplementary groups. Otherwise a process could shed a group that file
-/// permissions deny, by running a setgid binary.
+/// Adds the primary group to the supplementary groups. Otherwise a process could shed a group that
+/// file permissions deny, by running a setgid binary.
 fn with_primary(gid: u32, mut others: Vec<u32>) -> Vec<u32> {
     others.retain(|other| *other != gid);
     others.insert(0, gid);
@@ -132,7 +138,8 @@ fn parse_group(line: &str) -> Option<(&str, u32, &str)> {
 }
 
 fn group_id(text: &str, name: &str) -> Result<u32, UserError> {
-    let named = text.lines().filter_map(parse_group).find(|(n, ..)| *n == name).map(|(_, gid, _)| gid);
+    let named =
+        text.lines().filter_map(parse_group).find(|(n, ..)| *n == name).map(|(_, gid, _)| gid);
     named.or_else(|| name.parse().ok()).ok_or_else(|| UserError::NoGroup(name.to_owned()))
 }
 
@@ -149,7 +156,8 @@ fn groups_of(text: &str, user: &str) -> Vec<u32> {
 mod tests {
     use super::*;
 
-    const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nweb:x:101:102:,,,:/srv/web:/bin/false\nbroken\n";
+    const PASSWD: &str =
+        "root:x:0:0:root:/root:/bin/sh\nweb:x:101:102:,,,:/srv/web:/bin/false\nbroken\n";
     const GROUP: &str = "root:x:0:\nweb:x:102:\nlogs:x:200:web,other\nssl:x:201:root,web\n";
 
     fn check(text: &str, expected: Result<(u32, u32, &[u32], &str), UserError>) {

@@ -1,8 +1,9 @@
 //! Compiles the OCI spec's seccomp rules into one short BPF filter.
 //!
-//! CRIU installs the filter in every process that it restores, while the task is frozen. Each time, the kernel compiles
-//! it and runs it for every syscall number. `seccompiler` needs a filter per action and five instructions per syscall,
-//! so this module searches ranges of syscall numbers instead:
+//! CRIU installs the filter in every process that it restores, while the task is frozen. Each time,
+//! the kernel compiles it and runs it for every syscall number. `seccompiler` needs a filter per
+//! action and five instructions per syscall, so this module searches ranges of syscall numbers
+//! instead:
 //!
 //! ```text
 //! other architecture: kill ─► binary search for the number's range ─► the range's rules, in order ─► default action
@@ -11,7 +12,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W};
+use libc::{
+    BPF_ABS, BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W,
+};
 use oci_spec::runtime::{LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompOperator};
 use syscalls::Sysno;
 use thiserror::Error;
@@ -31,7 +34,9 @@ pub(crate) enum SeccompError {
     Action(LinuxSeccompAction),
     #[error("unknown syscall {0:?} in the seccomp profile")]
     Syscall(String),
-    #[error("a seccomp rule has too many conditions, or one that isn't about 32 bits of an argument")]
+    #[error(
+        "a seccomp rule has too many conditions, or one that isn't about 32 bits of an argument"
+    )]
     Condition,
     #[error("failed to install the seccomp filter")]
     Install(#[source] io::Error),
@@ -43,7 +48,8 @@ pub(crate) struct SeccompFilter(Code);
 
 type Code = Vec<Instruction>;
 
-/// An opcode, the number of instructions to skip if a comparison is true and if it is false, and an operand.
+/// An opcode, the number of instructions to skip if a comparison is true and if it is false, and an
+/// operand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Instruction(u32, u8, u8, u32);
 
@@ -68,15 +74,23 @@ impl SeccompFilter {
         let mut ranges: Vec<_> = ranges.into_iter().collect();
         ranges.dedup_by(|next, before| next.1 == before.1);
         let kill = verdict(libc::SECCOMP_RET_KILL_PROCESS);
-        let head =
-            [load(ARCHITECTURE), Instruction(BPF_JMP | BPF_JEQ, 1, 0, AUDIT_ARCH_X86_64), kill, load(NUMBER)];
+        let head = [
+            load(ARCHITECTURE),
+            Instruction(BPF_JMP | BPF_JEQ, 1, 0, AUDIT_ARCH_X86_64),
+            kill,
+            load(NUMBER),
+        ];
         Ok(Self([head.to_vec(), search(&ranges)].concat()))
     }
 
     /// Serializes the filter, if there is one, as an array of `struct sock_filter`.
     pub(crate) fn to_bytes(&self) -> Option<Vec<u8>> {
         let bytes = |step: libc::sock_filter| {
-            step.code.to_ne_bytes().into_iter().chain([step.jt, step.jf]).chain(step.k.to_ne_bytes())
+            step.code
+                .to_ne_bytes()
+                .into_iter()
+                .chain([step.jt, step.jf])
+                .chain(step.k.to_ne_bytes())
         };
         (!self.0.is_empty()).then(|| self.encode().into_iter().flat_map(bytes).collect())
     }
@@ -119,7 +133,10 @@ fn search(ranges: &[(u32, Code)]) -> Code {
 }
 
 /// Returns the code that decides the calls of one syscall.
-fn decide(mut rules: Vec<(u32, &[LinuxSeccompArg])>, default: Instruction) -> Result<Code, SeccompError> {
+fn decide(
+    mut rules: Vec<(u32, &[LinuxSeccompArg])>,
+    default: Instruction,
+) -> Result<Code, SeccompError> {
     // The kernel's order of precedence (seccomp(2)).
     rules.sort_by_key(|(action, _)| action.cast_signed());
     let mut code = Vec::new();
@@ -133,15 +150,18 @@ fn decide(mut rules: Vec<(u32, &[LinuxSeccompArg])>, default: Instruction) -> Re
     Ok(code)
 }
 
-/// Returns code that skips `then` unless an argument meets a condition. Only the lower 32 bits are compared, as the
-/// kernel does for all arguments in the default profile (`int` values and `clone` flags). A 64-bit comparison could be
-/// bypassed by setting upper bits that the kernel ignores.
+/// Returns code that skips `then` unless an argument meets a condition. Only the lower 32 bits are
+/// compared, as the kernel does for all arguments in the default profile (`int` values and `clone`
+/// flags). A 64-bit comparison could be bypassed by setting upper bits that the kernel ignores.
 fn only_if(then: Code, arg: &LinuxSeccompArg) -> Result<Code, SeccompError> {
     use LinuxSeccompOperator::{
         ScmpCmpEq, ScmpCmpGe, ScmpCmpGt, ScmpCmpLe, ScmpCmpLt, ScmpCmpMaskedEq, ScmpCmpNe,
     };
     let word = |value: u64| u32::try_from(value).map_err(|_| SeccompError::Condition);
-    let index = u32::try_from(arg.index()).ok().filter(|index| *index < 6).ok_or(SeccompError::Condition)?;
+    let index = u32::try_from(arg.index())
+        .ok()
+        .filter(|index| *index < 6)
+        .ok_or(SeccompError::Condition)?;
     let skip = u8::try_from(then.len()).map_err(|_| SeccompError::Condition)?;
     let value = word(arg.value())?;
     let holds = |comparison, value| Instruction(BPF_JMP | comparison, 0, skip, value);
@@ -228,10 +248,15 @@ mod tests {
             LinuxSeccompOperator::ScmpCmpGt => argument > arg.value(),
             LinuxSeccompOperator::ScmpCmpLe => argument <= arg.value(),
             LinuxSeccompOperator::ScmpCmpLt => argument < arg.value(),
-            LinuxSeccompOperator::ScmpCmpMaskedEq => Some(argument & arg.value()) == arg.value_two(),
+            LinuxSeccompOperator::ScmpCmpMaskedEq => {
+                Some(argument & arg.value()) == arg.value_two()
+            }
         };
-        let named =
-            spec.syscalls().iter().flatten().filter(|rule| rule.names().iter().any(|one| one == name));
+        let named = spec
+            .syscalls()
+            .iter()
+            .flatten()
+            .filter(|rule| rule.names().iter().any(|one| one == name));
         let matching = named.filter(|rule| rule.args().iter().flatten().all(holds));
         let actions = matching.map(|rule| action(rule.action(), rule.errno_ret()).expect("action"));
         let default = action(spec.default_action(), spec.default_errno_ret()).expect("action");
@@ -250,7 +275,8 @@ mod tests {
         .map(compare);
         let all = json!({ "names": ["read", "reboot"], "action": "SCMP_ACT_LOG" });
         let other = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [all, lt, le, gt, ge] });
-        let arguments = (0..70).chain((10..32).map(|bit| 1 << bit)).chain([1026, 0x2_0008, u32::MAX]);
+        let arguments =
+            (0..70).chain((10..32).map(|bit| 1 << bit)).chain([1026, 0x2_0008, u32::MAX]);
         // With bit 30, a number is an x32 syscall.
         let numbers = (0..600).chain([1 << 30, 1 << 30 | 272, u32::MAX]);
         for spec in [default_seccomp(), serde_json::from_value(other).expect("a profile")] {
@@ -259,7 +285,11 @@ mod tests {
                 numbers.clone().flat_map(|number| arguments.clone().map(move |one| (number, one)))
             {
                 let got = run(&filter, AUDIT_ARCH_X86_64, number, argument);
-                assert_eq!(got, expected(&spec, number, argument.into()), "syscall {number}({argument})");
+                assert_eq!(
+                    got,
+                    expected(&spec, number, argument.into()),
+                    "syscall {number}({argument})"
+                );
             }
             assert_eq!(run(&filter, 0x4000_0003, 0, 0), libc::SECCOMP_RET_KILL_PROCESS);
             assert!(filter.0.len() < 400, "{} instructions", filter.0.len());
@@ -276,13 +306,20 @@ mod tests {
         let answers = std::thread::spawn(move || {
             // The filter applies to this thread only.
             nix::sys::prctl::set_no_new_privs().expect("no new privileges");
-            SeccompFilter::compile(&default_seccomp()).expect("compile").install().expect("install");
-            let number = |call, first| try_call(call, first).err().and_then(|error| error.raw_os_error());
+            SeccompFilter::compile(&default_seccomp())
+                .expect("compile")
+                .install()
+                .expect("install");
+            let number =
+                |call, first| try_call(call, first).err().and_then(|error| error.raw_os_error());
             let families = [unix, alg, vsock, UPPER_HALF | alg, UPPER_HALF | vsock];
             (
                 families.map(|family| number(libc::SYS_socket, family)),
                 families.map(|family| number(libc::SYS_socketpair, family)),
-                [number(libc::SYS_personality, 0xffff_ffff), number(libc::SYS_personality, 0x004_0000)],
+                [
+                    number(libc::SYS_personality, 0xffff_ffff),
+                    number(libc::SYS_personality, 0x004_0000),
+                ],
                 [libc::SYS_unshare, libc::SYS_clone3, libc::SYS_rseq, NO_SUCH_CALL]
                     .map(|call| number(call, 0)),
             )

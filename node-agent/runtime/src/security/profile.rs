@@ -1,29 +1,31 @@
 //! The default seccomp profile: an allowlist modeled on Docker's.
 //!
-//! The profile allows the syscalls used by ordinary applications, language runtimes and databases. These fail
-//! with `EPERM`:
-//! - mount and namespace changes (`mount`, `pivot_root`, `unshare`, `setns`), so a process cannot leave its
-//!   namespaces or create new ones;
+//! The profile allows the syscalls used by ordinary applications, language runtimes and databases.
+//! These fail with `EPERM`:
+//! - mount and namespace changes (`mount`, `pivot_root`, `unshare`, `setns`), so a process cannot
+//!   leave its namespaces or create new ones;
 //! - changes to the host (`reboot`, `swapon`, clocks, modules, `kexec`, `acct`, `syslog`, quotas);
 //! - interfaces with a large attack surface and a history of vulnerabilities (`bpf`, `userfaultfd`,
-//!   `perf_event_open`, `keyctl` and the non-namespaced keyring, `fanotify_init`, `open_by_handle_at`);
+//!   `perf_event_open`, `keyctl` and the non-namespaced keyring, `fanotify_init`,
+//!   `open_by_handle_at`);
 //! - `io_uring`, which bypasses seccomp and cannot be checkpointed;
 //! - sockets of address families not in [`ALLOWED_SOCKET_FAMILIES`].
 //!
-//! All other syscalls fail with `ENOSYS`, as on an older kernel, so C libraries fall back to older ones. This
-//! deliberately includes `clone3`, whose flags are behind a pointer that a filter cannot follow. The flags of
-//! its fallback, `clone`, are checked.
+//! All other syscalls fail with `ENOSYS`, as on an older kernel, so C libraries fall back to older
+//! ones. This deliberately includes `clone3`, whose flags are behind a pointer that a filter cannot
+//! follow. The flags of its fallback, `clone`, are checked.
 //!
 //! Features whose state a migration would silently lose also fail with `ENOSYS`: Landlock, `mseal`,
-//! protection keys, and (with `EINVAL`) the [`unknown_options`] of some calls. An application that requests such a
-//! sandbox must learn that it has none. So does `rseq`, unless the workload asks [`with_rseq`] for it.
+//! protection keys, and (with `EINVAL`) the [`unknown_options`] of some calls. An application that
+//! requests such a sandbox must learn that it has none. So does `rseq`, unless the workload asks
+//! [`with_rseq`] for it.
 //!
-//! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the container's
-//! own processes.
+//! `ptrace` and `process_vm_*` are allowed, because inside a user namespace they reach only the
+//! container's own processes.
 
 use oci_spec::runtime::{
-    LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompArgBuilder, LinuxSeccompOperator,
-    LinuxSyscall,
+    LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompArgBuilder,
+    LinuxSeccompOperator, LinuxSyscall,
 };
 
 /// Syscalls allowed on every architecture.
@@ -84,17 +86,19 @@ const FORBIDDEN: &str = "
 /// x86-only syscalls that fail with `EPERM`.
 const FORBIDDEN_LEGACY: &str = "ioperm iopl modify_ldt";
 
-/// Harmless `personality` arguments: native Linux, its 32-bit and old-uname variants, and the query for the
-/// current value.
+/// Harmless `personality` arguments: native Linux, its 32-bit and old-uname variants, and the query
+/// for the current value.
 const PERSONALITIES: [u32; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
-/// The `CLONE_NEW*` flags that `clone` can carry: mount, cgroup, UTS, IPC, user, PID and network namespace.
+/// The `CLONE_NEW*` flags that `clone` can carry: mount, cgroup, UTS, IPC, user, PID and network
+/// namespace.
 const NAMESPACE_FLAGS: [u32; 7] =
     [0x2_0000, 0x200_0000, 0x400_0000, 0x800_0000, 0x1000_0000, 0x2000_0000, 0x4000_0000];
 
-/// Allowed socket address families: `AF_UNIX`, `AF_INET`, `AF_INET6`, `AF_NETLINK` and `AF_PACKET`. CRIU
-/// cannot migrate any others. Excluded are, among others, `AF_VSOCK`, which is not namespaced and reaches the
-/// hypervisor, and `AF_ALG`, which let any user write to the page cache (CVE-2026-31431).
+/// Allowed socket address families: `AF_UNIX`, `AF_INET`, `AF_INET6`, `AF_NETLINK` and `AF_PACKET`.
+/// CRIU cannot migrate any others. Excluded are, among others, `AF_VSOCK`, which is not namespaced
+/// and reaches the hypervisor, and `AF_ALG`, which let any user write to the page cache
+/// (CVE-2026-31431).
 const ALLOWED_SOCKET_FAMILIES: [u32; 5] = [1, 2, 10, 16, 17];
 
 /// The options of `prctl` and the commands of `fcntl` that migration accounts for. Pre-restore's
@@ -105,8 +109,8 @@ const PRCTL_OPTIONS: [u32; 35] = [
     52, 53, 66, 67, 68, 0x4155_5856, 0x5961_6d61,
 ];
 const FCNTL_COMMANDS: [u32; 28] = [
-    0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 16, 17, 36, 37, 38, 1024, 1025, 1027, 1028, 1030, 1031, 1032,
-    1033, 1034, 1035,
+    0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 16, 17, 36, 37, 38, 1024, 1025, 1027, 1028, 1030,
+    1031, 1032, 1033, 1034, 1035,
 ];
 
 /// `SO_PASSRIGHTS`. The options after it, such as `SO_INQ`, can't be read back.
@@ -119,8 +123,9 @@ const BLOCKED_ARCH_OPTIONS: [u32; 3] = [0x1012, 0x1023, 0x4002];
 /// Builds the default seccomp profile.
 #[must_use]
 pub fn default_seccomp() -> LinuxSeccomp {
-    let names =
-        |lists: [&str; 2]| lists.iter().flat_map(|list| list.split_whitespace()).map(str::to_owned).collect();
+    let names = |lists: [&str; 2]| {
+        lists.iter().flat_map(|list| list.split_whitespace()).map(str::to_owned).collect()
+    };
     let mut syscalls = vec![
         allow(names([COMMON, LEGACY]), Vec::new()),
         forbid(names([FORBIDDEN, FORBIDDEN_LEGACY]), Vec::new()),
@@ -140,34 +145,42 @@ pub fn default_seccomp() -> LinuxSeccomp {
 
 /// Whether a profile may let a process call rseq(2).
 pub(crate) fn allows_rseq(profile: &LinuxSeccomp) -> bool {
-    let rule =
-        profile.syscalls().iter().flatten().find(|rule| rule.names().iter().any(|name| name == "rseq"));
+    let rule = profile
+        .syscalls()
+        .iter()
+        .flatten()
+        .find(|rule| rule.names().iter().any(|name| name == "rseq"));
     rule.map_or(profile.default_action(), LinuxSyscall::action) == LinuxSeccompAction::ScmpActAllow
 }
 
-/// Adds rseq(2) to a profile. With it, a process can make the kernel jump into its own code from anywhere, including
-/// from CRIU's injected code, which runs while seccomp is suspended.
+/// Adds rseq(2) to a profile. With it, a process can make the kernel jump into its own code from
+/// anywhere, including from CRIU's injected code, which runs while seccomp is suspended.
 pub(crate) fn with_rseq(mut profile: LinuxSeccomp) -> LinuxSeccomp {
     let rseq = allow(vec!["rseq".into()], Vec::new());
-    profile.set_syscalls(Some(profile.syscalls().iter().flatten().cloned().chain([rseq]).collect()));
+    profile
+        .set_syscalls(Some(profile.syscalls().iter().flatten().cloned().chain([rseq]).collect()));
     profile
 }
 
-/// Makes pidfd_open(2) fail. systemd identifies a process by its pidfd's inode number, which a migration changes, and
-/// would then ignore its services' watchdog messages. It falls back to PIDs, but only if it seems to be out of files.
+/// Makes pidfd_open(2) fail. systemd identifies a process by its pidfd's inode number, which a
+/// migration changes, and would then ignore its services' watchdog messages. It falls back to PIDs,
+/// but only if it seems to be out of files.
 pub(crate) fn without_pidfds(mut profile: LinuxSeccomp) -> LinuxSeccomp {
     let rule = fail(libc::ENFILE, vec!["pidfd_open".into()], Vec::new());
-    profile.set_syscalls(Some(profile.syscalls().iter().flatten().cloned().chain([rule]).collect()));
+    profile
+        .set_syscalls(Some(profile.syscalls().iter().flatten().cloned().chain([rule]).collect()));
     profile
 }
 
-/// Builds rules that fail as on a kernel that lacks an option. With another error, systemd would refuse to
-/// start a service.
+/// Builds rules that fail as on a kernel that lacks an option. With another error, systemd would
+/// refuse to start a service.
 fn unknown_options() -> Vec<LinuxSyscall> {
     use LinuxSeccompOperator::{ScmpCmpEq, ScmpCmpGt, ScmpCmpNe};
 
-    let huge_page_mode =
-        vec![arg(0, ScmpCmpEq, libc::PR_SET_THP_DISABLE.unsigned_abs(), None), arg(2, ScmpCmpNe, 0, None)];
+    let huge_page_mode = vec![
+        arg(0, ScmpCmpEq, libc::PR_SET_THP_DISABLE.unsigned_abs(), None),
+        arg(2, ScmpCmpNe, 0, None),
+    ];
     let new_socket_option = vec![
         arg(1, ScmpCmpEq, libc::SOL_SOCKET.unsigned_abs(), None),
         arg(2, ScmpCmpGt, LAST_SOCKET_OPTION, None),
@@ -179,15 +192,20 @@ fn unknown_options() -> Vec<LinuxSyscall> {
         fail(libc::ENOPROTOOPT, vec!["setsockopt".into()], new_socket_option),
     ];
     for option in BLOCKED_ARCH_OPTIONS {
-        rules.push(fail(libc::EINVAL, vec!["arch_prctl".into()], vec![arg(0, ScmpCmpEq, option, None)]));
+        rules.push(fail(
+            libc::EINVAL,
+            vec!["arch_prctl".into()],
+            vec![arg(0, ScmpCmpEq, option, None)],
+        ));
     }
     rules
 }
 
 /// Builds rules that allow `call` only if its first argument is one of `values`.
 fn only_values(call: &str, values: &[u32]) -> Vec<LinuxSyscall> {
-    let equals =
-        |value: &u32| allow(vec![call.into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, *value, None)]);
+    let equals = |value: &u32| {
+        allow(vec![call.into()], vec![arg(0, LinuxSeccompOperator::ScmpCmpEq, *value, None)])
+    };
     let other = forbid(vec![call.into()], none_of(0, values));
     values.iter().map(equals).chain([other]).collect()
 }
@@ -199,7 +217,8 @@ fn none_of(index: usize, values: &[u32]) -> Vec<LinuxSeccompArg> {
 
 /// Builds rules that allow `call` only if its first argument contains none of `flags`.
 fn without_flags(call: &str, flags: &[u32]) -> Vec<LinuxSyscall> {
-    let masked = |mask, value| vec![arg(0, LinuxSeccompOperator::ScmpCmpMaskedEq, mask, Some(value))];
+    let masked =
+        |mask, value| vec![arg(0, LinuxSeccompOperator::ScmpCmpMaskedEq, mask, Some(value))];
     let none = allow(vec![call.into()], masked(flags.iter().sum(), 0));
     let any = flags.iter().map(|flag| forbid(vec![call.into()], masked(*flag, *flag)));
     any.chain([none]).collect()
@@ -227,7 +246,12 @@ fn fail(errno: i32, names: Vec<String>, conditions: Vec<LinuxSeccompArg>) -> Lin
 }
 
 /// Builds a condition on the syscall argument at `index`.
-fn arg(index: usize, op: LinuxSeccompOperator, value: u32, value_two: Option<u32>) -> LinuxSeccompArg {
+fn arg(
+    index: usize,
+    op: LinuxSeccompOperator,
+    value: u32,
+    value_two: Option<u32>,
+) -> LinuxSeccompArg {
     let arg = LinuxSeccompArgBuilder::default().index(index).op(op).value(value);
     let arg = if let Some(second) = value_two { arg.value_two(second) } else { arg };
     arg.build().unwrap_or_else(|error| unreachable!("every field is set: {error}"))
@@ -247,8 +271,10 @@ mod tests {
     #[test]
     fn pre_restore_accounts_for_every_allowed_option() {
         for (prefix, allowed) in [("PR_", &PRCTL_OPTIONS[..]), ("F_", &FCNTL_COMMANDS)] {
-            let options = table_entries().filter_map(|entry| entry.strip_prefix(prefix)?.split_once('='));
-            let listed: BTreeSet<u32> = options.map(|(_, number)| number.parse().unwrap()).collect();
+            let options =
+                table_entries().filter_map(|entry| entry.strip_prefix(prefix)?.split_once('='));
+            let listed: BTreeSet<u32> =
+                options.map(|(_, number)| number.parse().unwrap()).collect();
             assert_eq!(Vec::from_iter(listed), allowed);
         }
     }
@@ -263,7 +289,8 @@ mod tests {
             .iter()
             .flatten()
             .filter(|rule| rule.action() == LinuxSeccompAction::ScmpActAllow);
-        let allowed: BTreeSet<_> = allowing.flat_map(LinuxSyscall::names).map(String::as_str).collect();
+        let allowed: BTreeSet<_> =
+            allowing.flat_map(LinuxSyscall::names).map(String::as_str).collect();
 
         assert_eq!(&allowed ^ &listed, BTreeSet::new());
     }

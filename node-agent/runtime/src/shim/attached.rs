@@ -1,7 +1,8 @@
 //! Forwards a container's output to attached clients.
 //!
-//! After [`crate::protocol::ShimRequest::Attach`], the connection carries packets whose first byte is a type tag.
-//! The container never blocks on a client. A slow client loses output and receives a gap marker instead.
+//! After [`crate::protocol::ShimRequest::Attach`], the connection carries packets whose first byte
+//! is a type tag. The container never blocks on a client. A slow client loses output and receives a
+//! gap marker instead.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -82,7 +83,8 @@ impl AttachedClients {
         });
     }
 
-    /// Sends the container's exit code to all attached clients, even those whose send buffer is full.
+    /// Sends the container's exit code to all attached clients, even those whose send buffer is
+    /// full.
     pub(super) fn broadcast_exit(&mut self, code: i32) {
         for listener in self.0.iter() {
             let _ = set_backlog(&listener.socket, 2 * BACKLOG_BYTES);
@@ -97,13 +99,15 @@ fn set_backlog(socket: &OwnedFd, bytes: usize) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+
+    use super::*;
 
     #[test]
     fn slow_client_receives_gap_and_exit() {
         let (ours, theirs) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
+                .unwrap();
         let mut listeners = AttachedClients::default();
         listeners.add(ours);
         for _ in 0..BACKLOG_BYTES / 1024 {

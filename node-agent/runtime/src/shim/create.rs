@@ -1,10 +1,12 @@
-//! Creates a container without starting it: cgroup, mounts, namespaces, and an init process that waits for
-//! the start request.
+//! Creates a container without starting it: cgroup, mounts, namespaces, and an init process that
+//! waits for the start request.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 use std::{fs, io};
 
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::fork::{CloneOptions, Forked, clone3};
 use oci_spec::runtime::Process;
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
@@ -19,11 +21,9 @@ use crate::namespaces::{container_flags, map_ids, open_user_namespace};
 use crate::protocol::{Refusal, refused};
 use crate::rootfs::{self, MountAction, MountStep};
 use crate::state::ExternalMount;
-use dray_linux::error::{OsContext, OsError};
-use dray_linux::fork::{CloneOptions, Forked, clone3};
 
-/// Timeout for each setup step of a container's init process, which reads the container image's files from a
-/// possibly slow disk.
+/// Timeout for each setup step of a container's init process, which reads the container image's
+/// files from a possibly slow disk.
 const INIT_STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A container's init process that is set up and waiting for the request to start.
@@ -37,8 +37,8 @@ pub(super) struct CreatedInit {
     pub terminal: Option<OwnedFd>,
 }
 
-/// Keeps a container's init process from executing its command until the gate is opened. Dropping the gate
-/// without opening it makes init exit.
+/// Keeps a container's init process from executing its command until the gate is opened. Dropping
+/// the gate without opening it makes init exit.
 #[derive(Debug)]
 pub(super) struct StartGate(Channel);
 
@@ -52,7 +52,8 @@ pub(super) fn prepare_cgroup(bundle: &Bundle) -> Result<(), CgroupError> {
     resources.map_or(Ok(()), |resources| bundle.cgroup.apply_limits(&CgroupLimits::from(resources)))
 }
 
-/// Sets up the container up to, but not including, the exec. On error no container process is left running.
+/// Sets up the container up to, but not including, the exec. On error no container process is left
+/// running.
 pub(super) fn create(
     bundle: &Bundle,
     main: Option<&MainContainer>,
@@ -98,8 +99,8 @@ fn fork_init(
     }
 }
 
-/// Drives the container's init process through its setup until it waits for the start request. Returns the
-/// mounts that CRIU must treat as external, and the PTY master, if any.
+/// Drives the container's init process through its setup until it waits for the start request.
+/// Returns the mounts that CRIU must treat as external, and the PTY master, if any.
 fn set_up_init(
     bundle: &Bundle,
     pid: i32,
@@ -113,7 +114,8 @@ fn set_up_init(
         None => bundle.idmap.map(|idmap| map_ids(pid, idmap)).transpose()?,
     };
     let is_wanted = |plan: &MountPlan| program == InitProgram::Command || !plan.is_volume();
-    let rootfs = rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd), is_wanted).map_err(refused)?;
+    let rootfs =
+        rootfs::prepare(bundle, userns.as_ref().map(AsFd::as_fd), is_wanted).map_err(refused)?;
     let mut externals = externals(&rootfs.submounts.steps);
     let mut fds = vec![rootfs.root.as_fd(), rootfs.empty.as_fd()];
     fds.extend(rootfs.submounts.mounts.iter().map(AsFd::as_fd));
@@ -131,8 +133,8 @@ fn set_up_init(
     }
 }
 
-/// Sets init's `oom_score_adj`, which it would otherwise inherit from the agent. Lowering the score requires
-/// a capability that host root may lack, in which case it is left unchanged.
+/// Sets init's `oom_score_adj`, which it would otherwise inherit from the agent. Lowering the score
+/// requires a capability that host root may lack, in which case it is left unchanged.
 fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), OsError> {
     let wanted = bundle.spec.process().as_ref().and_then(Process::oom_score_adj).unwrap_or(0);
     match fs::write(format!("/proc/{pid}/oom_score_adj"), wanted.to_string()) {
@@ -141,8 +143,8 @@ fn set_oom_score(bundle: &Bundle, pid: i32) -> Result<(), OsError> {
     }
 }
 
-/// Lists the mounts among `steps` that CRIU must treat as external (supplied by the host). Masked paths are
-/// added later, after the container's init process has inspected `/proc`.
+/// Lists the mounts among `steps` that CRIU must treat as external (supplied by the host). Masked
+/// paths are added later, after the container's init process has inspected `/proc`.
 fn externals(steps: &[MountStep]) -> Vec<ExternalMount> {
     let external = |step: &MountStep| match step.action {
         MountAction::Attach(backing) => {

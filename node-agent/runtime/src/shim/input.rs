@@ -1,7 +1,7 @@
 //! The stdin pipe of a container that has `stdin: true` and no terminal.
 //!
-//! The shim holds both ends, so the container never sees EOF when clients detach. CRIU does not restore the
-//! contents of an external pipe, so unread input is migrated in a file next to the log.
+//! The shim holds both ends, so the container never sees EOF when clients detach. CRIU does not
+//! restore the contents of an external pipe, so unread input is migrated in a file next to the log.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -9,7 +9,9 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 
 use rustix::io::Errno;
-use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee};
+use rustix::pipe::{
+    PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_size, pipe_with, tee,
+};
 
 use super::pipe_owner::set_pipe_owner;
 
@@ -20,14 +22,14 @@ pub(super) struct StdinPipe {
     writer: File,
     /// The file that holds the container's unread stdin data during a migration.
     unread: PathBuf,
-    /// Whether this shim wrote the `unread` file (as the migration's source), in which case the stdin pipe
-    /// still contains the same bytes.
+    /// Whether this shim wrote the `unread` file (as the migration's source), in which case the
+    /// stdin pipe still contains the same bytes.
     is_source: bool,
 }
 
 impl StdinPipe {
-    /// Creates the container's stdin pipe. Also returns the container's end, which is owned by the UID
-    /// `owner`.
+    /// Creates the container's stdin pipe. Also returns the container's end, which is owned by the
+    /// UID `owner`.
     pub(super) fn new(owner: u32, unread: PathBuf) -> io::Result<(Self, OwnedFd)> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
         rustix::io::ioctl_fionbio(&writer, true)?;
@@ -40,8 +42,8 @@ impl StdinPipe {
         self.writer.as_fd()
     }
 
-    /// Copies the stdin data that the container has not read yet to the `unread` file, without removing it
-    /// from the pipe.
+    /// Copies the stdin data that the container has not read yet to the `unread` file, without
+    /// removing it from the pipe.
     pub(super) fn save_unread(&mut self) -> io::Result<()> {
         self.is_source = true;
         let (copy, into_copy) = pipe_with(PipeFlags::CLOEXEC)?;
@@ -54,8 +56,8 @@ impl StdinPipe {
         }
     }
 
-    /// Refills the stdin pipe with the unread input that was saved on the migration's source, and removes the
-    /// `unread` file.
+    /// Refills the stdin pipe with the unread input that was saved on the migration's source, and
+    /// removes the `unread` file.
     pub(super) fn restore_unread(&mut self) -> io::Result<()> {
         let unread = match fs::read(&self.unread) {
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => return Ok(()),

@@ -1,7 +1,8 @@
-//! Copies a container's log records to journald, with its native protocol (systemd.io/JOURNAL_NATIVE_PROTOCOL).
+//! Copies a container's log records to journald, with its native protocol
+//! (systemd.io/JOURNAL_NATIVE_PROTOCOL).
 //!
-//! The shim must stay responsive, so it waits for journald only briefly. Records that don't fit are counted and
-//! reported. The log files always have them.
+//! The shim must stay responsive, so it waits for journald only briefly. Records that don't fit are
+//! counted and reported. The log files always have them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +42,8 @@ impl Journal {
 
     pub(super) fn push(&mut self, stream: &str, text: &[u8], is_partial: bool) {
         let now = Instant::now();
-        let has_time = now >= self.retry_at && now < *self.batch_start.get_or_insert(now) + BATCH_TIME_MAX;
+        let has_time =
+            now >= self.retry_at && now < *self.batch_start.get_or_insert(now) + BATCH_TIME_MAX;
         let priority = if stream == "stderr" { PRIORITY_ERROR } else { PRIORITY_INFO };
         if !(has_time && self.report_dropped() && self.send(priority, text, is_partial)) {
             self.dropped += 1;
@@ -56,8 +58,9 @@ impl Journal {
 
     /// Returns whether no dropped record is left to report.
     fn report_dropped(&mut self) -> bool {
-        let notice =
-            |count| format!("{count} lines were not sent to the journal; `clusterctl logs` has them");
+        let notice = |count| {
+            format!("{count} lines were not sent to the journal; `clusterctl logs` has them")
+        };
         if self.dropped > 0 && self.send(PRIORITY_WARNING, notice(self.dropped).as_bytes(), false) {
             self.dropped = 0;
         }
@@ -78,5 +81,7 @@ impl Journal {
 
 /// Appends a field with its length, so that no value can pass for another field.
 fn encode(record: &mut Vec<u8>, name: &str, value: &[u8]) {
-    record.extend([name.as_bytes(), b"\n", &(value.len() as u64).to_le_bytes(), value, b"\n"].concat());
+    record.extend(
+        [name.as_bytes(), b"\n", &(value.len() as u64).to_le_bytes(), value, b"\n"].concat(),
+    );
 }

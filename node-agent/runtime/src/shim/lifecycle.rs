@@ -1,28 +1,29 @@
-//! Container lifecycle in the shim (the container's parent process): handling the container's exit, and
-//! freezing it when its lease expires or at the agent's request.
+//! Container lifecycle in the shim (the container's parent process): handling the container's exit,
+//! and freezing it when its lease expires or at the agent's request.
 
-use crate::state::{ContainerExit, ContainerPhase, exit_of, sync_state};
-use dray_linux::clock::unix_ms;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use dray_linux::clock::unix_ms;
 use dray_migration::SharedNamespaces;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use super::{Shim, log_error, log_failure};
 use crate::cgroup::CgroupError;
 use crate::protocol::ShimEvent;
+use crate::state::{ContainerExit, ContainerPhase, exit_of, sync_state};
 use crate::sys::set_link;
 
-/// Delay before a container's exit state is synced to disk. A power failure within this window can lose it.
+/// Delay before a container's exit state is synced to disk. A power failure within this window can
+/// lose it.
 const EXIT_SYNC_DELAY: Duration = Duration::from_millis(20);
 
 /// Interval between attempts to freeze a container whose lease has expired.
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 impl Shim {
-    /// Reaps the container's init process and records its exit. Init's PID namespace is empty by now, so no
-    /// more output follows.
+    /// Reaps the container's init process and records its exit. Init's PID namespace is empty by
+    /// now, so no more output follows.
     pub(super) fn on_init_exit(&mut self) {
         let Some(init) = self.init.take() else { return };
         self.gate = None;
@@ -34,7 +35,10 @@ impl Shim {
         }
         // In a shared PID namespace, init's exit does not kill the container's other processes.
         if self.bundle.role.shares() == Some(SharedNamespaces::Processes) {
-            log_failure("failed to kill the container's remaining processes", self.bundle.cgroup.kill_all());
+            log_failure(
+                "failed to kill the container's remaining processes",
+                self.bundle.cgroup.kill_all(),
+            );
         }
         let reason = self.paging.take_error();
         self.finish(status.as_ref().map_or((255, None), exit_of), reason);
@@ -43,7 +47,10 @@ impl Shim {
     /// Reaps the container's init process after it has been sent `SIGKILL`.
     pub(super) fn reap_init(&mut self) {
         if let Some(init) = self.init.take() {
-            log_failure("failed to reap init", waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED));
+            log_failure(
+                "failed to reap init",
+                waitid(WaitId::PidFd(init.as_fd()), WaitIdOptions::EXITED),
+            );
         }
     }
 
@@ -54,7 +61,8 @@ impl Shim {
             output.listeners.broadcast_exit(code);
         }
         let oom = self.bundle.cgroup.oom_kills().is_ok_and(|kills| kills > 0);
-        let node_oom = oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
+        let node_oom =
+            oom && self.bundle.cgroup.has_reached_memory_limit().is_ok_and(|reached| !reached);
         let exit = ContainerExit { code, signal, oom, node_oom, finished_at_ms: unix_ms(), error };
         self.state.phase = ContainerPhase::Exited;
         self.state.held = None;
@@ -66,8 +74,8 @@ impl Shim {
         self.schedule_sync();
     }
 
-    /// Schedules an fsync of the container's state file. It is deferred because it takes milliseconds, and
-    /// the agent may delete the container right away.
+    /// Schedules an fsync of the container's state file. It is deferred because it takes
+    /// milliseconds, and the agent may delete the container right away.
     fn schedule_sync(&mut self) {
         self.unsynced = true;
         if let Err(cause) = self.sync.set(Some(EXIT_SYNC_DELAY)) {
@@ -99,13 +107,15 @@ impl Shim {
 
     fn fence(&mut self) -> Result<(), CgroupError> {
         let frozen = match self.state.phase {
-            ContainerPhase::Empty | ContainerPhase::Prepared | ContainerPhase::Exited => return Ok(()),
+            ContainerPhase::Empty | ContainerPhase::Prepared | ContainerPhase::Exited => {
+                return Ok(());
+            }
             // No process has run yet, and none will, because the CRIU hook will be rejected.
             ContainerPhase::Restoring => Ok(()),
             ContainerPhase::Created | ContainerPhase::Running => self.bundle.cgroup.freeze(),
         };
-        // Mark as fenced even after a timeout: the freeze completes once the disk responds, and the next
-        // lease must undo it.
+        // Mark as fenced even after a timeout: the freeze completes once the disk responds, and the
+        // next lease must undo it.
         if !self.state.fenced {
             self.set_link(false);
             self.state.fenced = true;
@@ -115,8 +125,8 @@ impl Shim {
         frozen
     }
 
-    /// Undoes the fencing that follows a lease expiry: brings the container's network interface back up, and
-    /// thaws the container unless it is paused or being restored.
+    /// Undoes the fencing that follows a lease expiry: brings the container's network interface
+    /// back up, and thaws the container unless it is paused or being restored.
     pub(super) fn unfence(&mut self) -> Result<(), CgroupError> {
         if !self.state.fenced {
             return Ok(());
@@ -131,15 +141,19 @@ impl Shim {
         Ok(())
     }
 
-    /// Sets the container's host-side interface up or down. While a container is frozen, the kernel would
-    /// still ACK incoming data, leaving peers waiting forever for a response.
+    /// Sets the container's host-side interface up or down. While a container is frozen, the kernel
+    /// would still ACK incoming data, leaving peers waiting forever for a response.
     fn set_link(&self, up: bool) {
         if let Some(link) = &self.bundle.link {
-            log_failure("failed to set the container's network interface up or down", set_link(link, up));
+            log_failure(
+                "failed to set the container's network interface up or down",
+                set_link(link, up),
+            );
         }
     }
 
-    /// Records that the agent is about to freeze the container for a dump, so that the shim doesn't thaw it.
+    /// Records that the agent is about to freeze the container for a dump, so that the shim doesn't
+    /// thaw it.
     pub(super) fn hold(&mut self) {
         self.state.paused = true;
         self.persist_state();
@@ -147,7 +161,8 @@ impl Shim {
 
     /// Freezes the container at the agent's request.
     pub(super) fn pause(&mut self) -> Result<(), CgroupError> {
-        // Persist the pause first, so a frozen container is never thawed because the reason is missing.
+        // Persist the pause first, so a frozen container is never thawed because the reason is
+        // missing.
         self.hold();
         self.bundle.cgroup.freeze()
     }

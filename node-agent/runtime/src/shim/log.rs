@@ -1,11 +1,13 @@
 //! A container's log: JSON lines in rotated files.
 //!
-//! The files form one logical byte stream, and the oldest are deleted when there are too many. Each file is
-//! named after its starting offset (`00000000000001048501.log`), and only the last one grows. A file is
-//! therefore identical on every node that the container migrates to, and an offset identifies a line.
+//! The files form one logical byte stream, and the oldest are deleted when there are too many. Each
+//! file is named after its starting offset (`00000000000001048501.log`), and only the last one
+//! grows. A file is therefore identical on every node that the container migrates to, and an offset
+//! identifies a line.
 //!
-//! A record is `{"t":"2026-01-31T12:00:00.000000Z","s":"stdout","m":"text"}`, with `"p":true` for a partial
-//! line without a newline. Output that is not UTF-8 is stored as Base64 in `"b"`, and `"m"` is empty.
+//! A record is `{"t":"2026-01-31T12:00:00.000000Z","s":"stdout","m":"text"}`, with `"p":true` for a
+//! partial line without a newline. Output that is not UTF-8 is stored as Base64 in `"b"`, and `"m"`
+//! is empty.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -33,7 +35,10 @@ pub fn log_files(dir: &Path) -> io::Result<BTreeMap<u64, PathBuf>> {
     let mut files = BTreeMap::new();
     for entry in entries {
         let path = entry?.path();
-        let name = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(".log"));
+        let name = path
+            .file_name()
+            .and_then(|name| name.to_str())
+            .and_then(|name| name.strip_suffix(".log"));
         if let Some(begins) = name.and_then(|name| name.parse().ok()) {
             files.insert(begins, path);
         }
@@ -71,8 +76,8 @@ pub(super) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Opens the log in `dir` and appends to any existing files, which may come from another node. Only root
-    /// can read the log.
+    /// Opens the log in `dir` and appends to any existing files, which may come from another node.
+    /// Only root can read the log.
     pub(super) fn open(dir: &Path, limits: LogLimits) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         fs::set_permissions(dir, Permissions::from_mode(0o700))?;
@@ -108,7 +113,12 @@ impl LogWriter {
     }
 
     /// Buffers one log record until [`LogWriter::flush`].
-    pub(super) fn push(&mut self, stream: &'static str, text: &[u8], is_partial: bool) -> io::Result<()> {
+    pub(super) fn push(
+        &mut self,
+        stream: &'static str,
+        text: &[u8],
+        is_partial: bool,
+    ) -> io::Result<()> {
         for journal in self.journal.iter_mut() {
             journal.push(stream, text, is_partial);
         }
@@ -116,10 +126,13 @@ impl LogWriter {
         let m = str::from_utf8(text).unwrap_or_default();
         let before = self.pending.len();
         let time = format_rfc3339_micros(SystemTime::now()).to_string();
-        serde_json::to_writer(&mut self.pending, &LogRecord { t: &time, s: stream, m, b, p: is_partial })?;
+        serde_json::to_writer(
+            &mut self.pending,
+            &LogRecord { t: &time, s: stream, m, b, p: is_partial },
+        )?;
         self.pending.push(b'\n');
-        // A file may grow to twice its limit to complete a line, so that deleting the oldest file does not
-        // leave half a line.
+        // A file may grow to twice its limit to complete a line, so that deleting the oldest file
+        // does not leave half a line.
         let most = self.limits.file_bytes.saturating_mul(if self.within_line { 2 } else { 1 });
         self.within_line = is_partial;
         if self.written + self.pending.len() as u64 > most && self.written + before as u64 > 0 {
@@ -140,7 +153,8 @@ impl LogWriter {
     fn write_pending(&mut self) -> io::Result<()> {
         let pending = std::mem::take(&mut self.pending);
         if let Err(cause) = self.file.write_all(&pending) {
-            // Truncate a partial write (for example on a full disk), which would corrupt the next record.
+            // Truncate a partial write (for example on a full disk), which would corrupt the next
+            // record.
             self.file.set_len(self.written)?;
             return Err(cause);
         }
@@ -161,7 +175,11 @@ impl LogWriter {
 }
 
 fn open_file(dir: &Path, start_offset: u64) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).mode(0o600).open(dir.join(format!("{start_offset:020}.log")))
+    OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(dir.join(format!("{start_offset:020}.log")))
 }
 
 #[cfg(test)]
@@ -185,7 +203,9 @@ mod tests {
     /// Returns each log file's starting offset and content.
     fn read(dir: &Path) -> Vec<(u64, String)> {
         let files = log_files(dir).expect("list").into_iter();
-        files.map(|(begins, path)| (begins, fs::read_to_string(path).expect("a log file"))).collect()
+        files
+            .map(|(begins, path)| (begins, fs::read_to_string(path).expect("a log file")))
+            .collect()
     }
 
     #[test]
@@ -195,7 +215,11 @@ mod tests {
         let files = read(dir.path());
         assert_eq!(files.len(), 3);
         for pair in files.windows(2) {
-            assert_eq!(pair[0].0 + pair[0].1.len() as u64, pair[1].0, "file offsets must be contiguous");
+            assert_eq!(
+                pair[0].0 + pair[0].1.len() as u64,
+                pair[1].0,
+                "file offsets must be contiguous"
+            );
         }
         for (begins, text) in &files {
             assert!(text.len() <= 200, "{begins} is too large");
@@ -209,12 +233,15 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let logs = dir.path().join("logs");
         fs::create_dir(&logs).expect("a directory");
-        fs::write(logs.join(format!("{:020}.log", 0)), "it has come from another node\n").expect("write");
+        fs::write(logs.join(format!("{:020}.log", 0)), "it has come from another node\n")
+            .expect("write");
         let mut log = LogWriter::open(&logs, LogLimits { file_bytes: 10, files: 9 }).expect("open");
         add(&mut log, 0..3);
-        let mode = |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o777;
+        let mode =
+            |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o777;
         assert_eq!(mode(&logs), 0o700);
-        let modes: Vec<u32> = log_files(&logs).expect("list").values().map(|path| mode(path)).collect();
+        let modes: Vec<u32> =
+            log_files(&logs).expect("list").values().map(|path| mode(path)).collect();
         assert_eq!(modes, [0o600; 4]);
     }
 

@@ -2,8 +2,9 @@
 //!
 //! A container with a terminal has a single stream, read from the PTY master.
 //!
-//! Two pipes have no common ordering, but they are read in the order in which epoll(7) reports them readable.
-//! Lines are reordered only if the container switches streams twice before the shim reads.
+//! Two pipes have no common ordering, but they are read in the order in which epoll(7) reports them
+//! readable. Lines are reordered only if the container switches streams twice before the shim
+//! reads.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -18,12 +19,12 @@ use super::input::StdinPipe;
 use super::log::{LINE_BYTES_MAX, LogWriter};
 use super::pipe_owner::set_pipe_owner;
 
-/// Maximum consecutive reads from a container's stdout or stderr before switching to the other. Enough to
-/// drain a pipe of default size.
+/// Maximum consecutive reads from a container's stdout or stderr before switching to the other.
+/// Enough to drain a pipe of default size.
 const CONSECUTIVE_READS_MAX: usize = 8;
 
-/// Epoll flags for the output pipes. Edge-triggered, so that a drained pipe loses its position in the ready
-/// list.
+/// Epoll flags for the output pipes. Edge-triggered, so that a drained pipe loses its position in
+/// the ready list.
 const EPOLL_FLAGS: epoll::EventFlags = epoll::EventFlags::IN.union(epoll::EventFlags::ET);
 
 /// The container's ends of its stdio pipes.
@@ -38,7 +39,8 @@ pub(super) struct ContainerEnds {
 #[derive(Debug)]
 pub(super) struct ContainerIo {
     streams: Vec<Stream>,
-    /// An epoll instance that watches the container's open output streams, keyed by their index in `streams`.
+    /// An epoll instance that watches the container's open output streams, keyed by their index in
+    /// `streams`.
     epoll_fd: OwnedFd,
     log: LogWriter,
     buffer: Vec<u8>,
@@ -58,13 +60,17 @@ struct Stream {
 }
 
 impl ContainerIo {
-    /// Creates the stdout and stderr pipes. The container's ends are owned by `owner`, and any container user
-    /// may reopen them (as `/dev/stdout` does).
+    /// Creates the stdout and stderr pipes. The container's ends are owned by `owner`, and any
+    /// container user may reopen them (as `/dev/stdout` does).
     pub(super) fn new(log: LogWriter, owner: u32) -> io::Result<(Self, ContainerEnds)> {
         let (stdout_pipe, stdout) = pipe(owner)?;
         let (stderr_pipe, stderr) = pipe(owner)?;
-        let stream =
-            |name, pipe: OwnedFd| Stream { name, pipe: pipe.into(), partial: Vec::new(), open: true };
+        let stream = |name, pipe: OwnedFd| Stream {
+            name,
+            pipe: pipe.into(),
+            partial: Vec::new(),
+            open: true,
+        };
         let streams = vec![stream("stdout", stdout_pipe), stream("stderr", stderr_pipe)];
         let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for (index, stream) in streams.iter().enumerate() {
@@ -90,8 +96,8 @@ impl ContainerIo {
         Ok(theirs)
     }
 
-    /// Reads the container's output from the PTY master instead of the stdout pipe, if there is a PTY. The
-    /// container must already have opened the terminal.
+    /// Reads the container's output from the PTY master instead of the stdout pipe, if there is a
+    /// PTY. The container must already have opened the terminal.
     pub(super) fn read_terminal(&mut self) -> io::Result<()> {
         let Some(master) = &self.terminal else { return Ok(()) };
         rustix::io::ioctl_fionbio(master, true)?;
@@ -117,7 +123,8 @@ impl ContainerIo {
     pub(super) fn serve(&mut self) -> io::Result<()> {
         let mut read = Ok(());
         for index in self.ready_streams()? {
-            // Continue after an error, because edge-triggered epoll will not report the stream again.
+            // Continue after an error, because edge-triggered epoll will not report the stream
+            // again.
             read = read.and(self.read_batch(index));
         }
         read.and(self.log.flush())
@@ -132,8 +139,9 @@ impl ContainerIo {
         self.log.flush()
     }
 
-    /// Drains the pipes of a frozen container and saves incomplete lines and unread input next to the log.
-    /// Call [`ContainerIo::restore_pending`] before resuming the container, on this node or another.
+    /// Drains the pipes of a frozen container and saves incomplete lines and unread input next to
+    /// the log. Call [`ContainerIo::restore_pending`] before resuming the container, on this node
+    /// or another.
     pub(super) fn save_pending(&mut self) -> io::Result<()> {
         self.read_all()?;
         self.log.flush()?;
@@ -149,7 +157,8 @@ impl ContainerIo {
         self.input.as_mut().map_or(Ok(()), StdinPipe::save_unread)
     }
 
-    /// Reopens the log and reloads the incomplete lines and input saved by [`ContainerIo::save_pending`].
+    /// Reopens the log and reloads the incomplete lines and input saved by
+    /// [`ContainerIo::save_pending`].
     pub(super) fn restore_pending(&mut self) -> io::Result<()> {
         self.log.reopen()?;
         for stream in &mut self.streams {
@@ -163,12 +172,15 @@ impl ContainerIo {
         self.input.as_mut().map_or(Ok(()), StdinPipe::restore_unread)
     }
 
-    /// Returns the indices of the readable output streams (stdout, stderr), in the order in which they became
-    /// readable.
+    /// Returns the indices of the readable output streams (stdout, stderr), in the order in which
+    /// they became readable.
     fn ready_streams(&self) -> io::Result<Vec<usize>> {
         let mut events = Vec::with_capacity(self.streams.len());
         epoll::wait(&self.epoll_fd, spare_capacity(&mut events), Some(&Timespec::default()))?;
-        Ok(events.into_iter().filter_map(|event| usize::try_from({ event.data }.u64()).ok()).collect())
+        Ok(events
+            .into_iter()
+            .filter_map(|event| usize::try_from({ event.data }.u64()).ok())
+            .collect())
     }
 
     fn read_all(&mut self) -> io::Result<()> {
@@ -193,8 +205,9 @@ impl ContainerIo {
     fn read_once(&mut self, index: usize) -> io::Result<usize> {
         let stream = &mut self.streams[index];
         // A PTY master returns EIO instead of EOF once all slaves are closed.
-        let ended =
-            |cause: io::Error| if cause.raw_os_error() == Some(libc::EIO) { Ok(0) } else { Err(cause) };
+        let ended = |cause: io::Error| {
+            if cause.raw_os_error() == Some(libc::EIO) { Ok(0) } else { Err(cause) }
+        };
         match stream.pipe.read(&mut self.buffer).or_else(ended) {
             Ok(0) => {
                 stream.open = false;
@@ -253,7 +266,9 @@ impl Stream {
 
 /// Returns where to split an overlong line without breaking a UTF-8 character.
 fn split_point(line: &[u8]) -> usize {
-    (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX).rfind(|at| line[*at] & 0xc0 != 0x80).unwrap_or(LINE_BYTES_MAX)
+    (LINE_BYTES_MAX - 3..=LINE_BYTES_MAX)
+        .rfind(|at| line[*at] & 0xc0 != 0x80)
+        .unwrap_or(LINE_BYTES_MAX)
 }
 
 fn key(index: usize) -> epoll::EventData {
@@ -315,7 +330,10 @@ mod tests {
         assert_eq!(messages[..4], ["one", "two", "", ""]);
         assert_eq!((messages[4].len(), messages[5]), (LINE_BYTES_MAX - 1, "ü"));
         assert_eq!((&lines[3]["b"], &lines[3]["p"]), (&"/2VuZA==".into(), &true.into()));
-        assert_eq!((&lines[4]["p"], &lines[5]["p"]), (&serde_json::json!(true), &serde_json::Value::Null));
+        assert_eq!(
+            (&lines[4]["p"], &lines[5]["p"]),
+            (&serde_json::json!(true), &serde_json::Value::Null)
+        );
     }
 
     #[test]
@@ -332,7 +350,9 @@ mod tests {
 
         let (mut target, ends) = open_output(dir.path());
         target.restore_pending().expect("restore pending output");
-        File::from(ends.stdout).write_all(&[&"ü".as_bytes()[1..], b"gun\n"].concat()).expect("write");
+        File::from(ends.stdout)
+            .write_all(&[&"ü".as_bytes()[1..], b"gun\n"].concat())
+            .expect("write");
         target.drain().expect("drain");
         // The source container is killed once the task runs on the target.
         drop(stdout);

@@ -3,6 +3,8 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use dray_linux::clock::{boot_ms, unix_ms};
+
 use super::create::{create, prepare_cgroup};
 use super::log::LogWriter;
 use super::output::{ContainerEnds, ContainerIo, pipe_inode};
@@ -12,7 +14,6 @@ use crate::init::InitProgram;
 use crate::protocol::{Refusal, ShimEvent, ShimReply, ShimRequest, refused};
 use crate::state::{ContainerPhase, ProcessId};
 use crate::sys::{send_signal, trim_heap};
-use dray_linux::clock::{boot_ms, unix_ms};
 
 impl Shim {
     /// Reads one request from `peer` and replies. Streaming requests keep the connection open.
@@ -99,7 +100,11 @@ impl Shim {
     }
 
     /// Rejects `request` unless the container is in the phase `wanted`.
-    pub(super) fn require_phase(&self, request: &str, wanted: ContainerPhase) -> Result<(), Refusal> {
+    pub(super) fn require_phase(
+        &self,
+        request: &str,
+        wanted: ContainerPhase,
+    ) -> Result<(), Refusal> {
         if self.state.phase == wanted {
             return Ok(());
         }
@@ -110,8 +115,9 @@ impl Shim {
     fn create(&mut self) -> Result<(), Refusal> {
         self.require_phase("create", ContainerPhase::Empty)?;
         self.state.created_at_ms = Some(unix_ms());
-        self.try_create()
-            .inspect_err(|refusal| self.finish((refusal.exit_code(), None), Some(refusal.to_string())))
+        self.try_create().inspect_err(|refusal| {
+            self.finish((refusal.exit_code(), None), Some(refusal.to_string()))
+        })
     }
 
     fn try_create(&mut self) -> Result<(), Refusal> {
@@ -149,7 +155,8 @@ impl Shim {
         Ok(ends)
     }
 
-    /// Flushes the container's output to the log directory, so that logging can continue on any node.
+    /// Flushes the container's output to the log directory, so that logging can continue on any
+    /// node.
     fn flush_output(&mut self) -> Result<(), Refusal> {
         if !self.state.paused {
             let reason = "the container is not paused, so it may still write output";
@@ -176,9 +183,13 @@ impl Shim {
         Ok(())
     }
 
-    /// Reaps the container's init process after a failed start, and records the exit with the error.
+    /// Reaps the container's init process after a failed start, and records the exit with the
+    /// error.
     fn start_failed(&mut self, refusal: &Refusal) {
-        log_failure("failed to kill the container after a failed start", self.bundle.cgroup.kill_all());
+        log_failure(
+            "failed to kill the container after a failed start",
+            self.bundle.cgroup.kill_all(),
+        );
         self.reap_init();
         self.finish((refusal.exit_code(), None), Some(refusal.to_string()));
     }
@@ -188,15 +199,18 @@ impl Shim {
         send_signal(init.as_fd(), signal).map_err(refused)
     }
 
-    /// Kills the container's init process first, which takes down its PID namespace, and then any other
-    /// process in its cgroup.
+    /// Kills the container's init process first, which takes down its PID namespace, and then any
+    /// other process in its cgroup.
     fn kill_all(&mut self) -> Result<(), Refusal> {
         self.gate = None;
-        // Reject the current or next CRIU hook, so that CRIU kills the processes that it has restored.
+        // Reject the current or next CRIU hook, so that CRIU kills the processes that it has
+        // restored.
         self.restore_verdict = (self.state.phase == ContainerPhase::Restoring).then_some(false);
         if let Some(init) = &self.init {
             match send_signal(init.as_fd(), libc::SIGKILL) {
-                Err(cause) if cause.raw_os_error() != Some(libc::ESRCH) => return Err(refused(cause)),
+                Err(cause) if cause.raw_os_error() != Some(libc::ESRCH) => {
+                    return Err(refused(cause));
+                }
                 _sent_or_gone => {}
             }
         }

@@ -1,5 +1,5 @@
-//! Restores a container from a checkpoint. CRIU runs as the shim's child, and the restored init is the shim's
-//! child once CRIU exits.
+//! Restores a container from a checkpoint. CRIU runs as the shim's child, and the restored init is
+//! the shim's child once CRIU exits.
 //!
 //! The cgroup, the mounts and a waiting CRIU are prepared in advance to minimize freeze time. The
 //! volumes are mounted last, because their data is still arriving until then.
@@ -8,22 +8,26 @@
 
 mod blank;
 
-use dray_migration::{Criu, Freezer, MountSource, RestoreSpec, chain};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{fs, io};
 
+use dray_linux::clock::unix_ms;
+use dray_linux::error::{OsContext, OsError};
+use dray_linux::process::{has_exited, pidfd};
 use dray_migration::criu::{CriuEvent, CriuNotification, HookRefusal, HookResult};
 use dray_migration::locks::{HeldLock, reacquire_frozen};
 use dray_migration::manifest::DumpManifest;
 use dray_migration::pages::{MemfdOrigin, ReceivedMemfd};
 use dray_migration::restore::{PreparedRestore, prepare, set_parent_death_signal};
 use dray_migration::verify::has_contents;
+use dray_migration::{Criu, Freezer, MountSource, RestoreSpec, chain};
 use rustix::fs::CWD;
 use rustix::mount::{
-    MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_bind, mount_change, move_mount, open_tree,
+    MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_bind, mount_change, move_mount,
+    open_tree,
 };
 
 use super::create::prepare_cgroup;
@@ -37,9 +41,6 @@ use crate::protocol::{Refusal, RestoreParams, ShimEvent, refused};
 use crate::rootfs::{self, MountAction, MountSteps};
 use crate::state::{ContainerPhase, ExternalMount, MountBacking, ProcessId, RestoreHook};
 use crate::sys::trim_heap;
-use dray_linux::clock::unix_ms;
-use dray_linux::error::{OsContext, OsError};
-use dray_linux::process::{has_exited, pidfd};
 
 /// A prepared restore that is waiting for its checkpoint data.
 #[derive(Debug)]
@@ -62,7 +63,8 @@ pub(super) struct SharedFiles {
     locks: Vec<HeldLock>,
 }
 
-/// The operation that fails if a mount can't be attached at the path from which CRIU bind-mounts it.
+/// The operation that fails if a mount can't be attached at the path from which CRIU bind-mounts
+/// it.
 const STAGE: &str = "stage a mount for CRIU at";
 
 impl Shim {
@@ -74,17 +76,20 @@ impl Shim {
         unshare_mounts().map_err(refused)?;
         prepare_cgroup(&self.bundle).map_err(refused)?;
         let userns = self.bundle.idmap.map(idmap_namespace).transpose().map_err(refused)?;
-        let (steps, empty) =
-            rootfs::prepare_early(&self.bundle, userns.as_ref().map(AsFd::as_fd)).map_err(refused)?;
-        let masked = self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
+        let (steps, empty) = rootfs::prepare_early(&self.bundle, userns.as_ref().map(AsFd::as_fd))
+            .map_err(refused)?;
+        let masked =
+            self.bundle.spec.linux().as_ref().and_then(|linux| linux.masked_paths().clone());
         let mut externals = stage(&self.run_dir, steps, empty, &masked.unwrap_or_default())?;
         let ends = self.open_output().map_err(refused)?;
         let root = create_shared_root(&self.run_dir)?;
         let volumes = rootfs::volumes(&self.bundle).map_err(refused)?;
         externals.extend(stage_later(&root, MountBacking::Bind, volumes)?);
-        let tmpfs = self.bundle.filesystems().into_iter().skip(1).map(|own| own.destination).collect();
+        let tmpfs =
+            self.bundle.filesystems().into_iter().skip(1).map(|own| own.destination).collect();
         externals.extend(stage_later(&root, MountBacking::Tmpfs, tmpfs)?);
-        self.prepared = Some(PendingRestore { params: params.clone(), criu: None, root, userns, ends });
+        self.prepared =
+            Some(PendingRestore { params: params.clone(), criu: None, root, userns, ends });
         self.state.externals = externals;
         self.state.phase = ContainerPhase::Prepared;
         self.persist_state();
@@ -98,7 +103,13 @@ impl Shim {
 
         match criu {
             Some(waiting) => Ok(waiting),
-            None => Ok(criu.insert(start_criu(params, root, &self.state.externals, &self.bundle, ends)?)),
+            None => Ok(criu.insert(start_criu(
+                params,
+                root,
+                &self.state.externals,
+                &self.bundle,
+                ends,
+            )?)),
         }
     }
 
@@ -108,7 +119,8 @@ impl Shim {
         mounts: &[OwnedFd],
         permit: Option<PathBuf>,
     ) -> Result<(), Refusal> {
-        let Some((restore, (root, tmpfs))) = self.prepared.as_mut().zip(mounts.split_first()) else {
+        let Some((restore, (root, tmpfs))) = self.prepared.as_mut().zip(mounts.split_first())
+        else {
             return Err(Refusal::phase("stage mounts", "no restore is prepared"));
         };
 
@@ -125,8 +137,8 @@ impl Shim {
             return Err(Refusal::phase("take file locks", "the container is not waiting for any"));
         };
 
-        let freezer =
-            Freezer::at(self.bundle.cgroup.freezer_dir().unwrap_or(Path::new(""))).map_err(refused)?;
+        let freezer = Freezer::at(self.bundle.cgroup.freezer_dir().unwrap_or(Path::new("")))
+            .map_err(refused)?;
         reacquire_frozen(&shared.locks, &freezer).map_err(refused)?;
         self.state.locks_after = None;
         Ok(())
@@ -161,8 +173,8 @@ impl Shim {
         }
     }
 
-    /// Enters [`ContainerPhase::Restoring`]. The shim's event loop runs the CRIU restore after replying to
-    /// this request.
+    /// Enters [`ContainerPhase::Restoring`]. The shim's event loop runs the CRIU restore after
+    /// replying to this request.
     pub(super) fn start_restore(
         &mut self,
         mut memory: Vec<OwnedFd>,
@@ -185,7 +197,11 @@ impl Shim {
         }
         let files = memory.split_off(memory.len().saturating_sub(memfds.len()));
         criu.set_memfds(
-            memfds.into_iter().zip(files).map(|(origin, file)| ReceivedMemfd { origin, file }).collect(),
+            memfds
+                .into_iter()
+                .zip(files)
+                .map(|(origin, file)| ReceivedMemfd { origin, file })
+                .collect(),
         );
 
         self.paging.set_store(memory).map_err(refused)?;
@@ -196,23 +212,32 @@ impl Shim {
     }
 
     /// Handles the agent's answer (proceed or abort) to the restore hook at which CRIU is waiting.
-    pub(super) fn on_hook_reply(&mut self, hook: RestoreHook, proceed: bool) -> Result<(), Refusal> {
+    pub(super) fn on_hook_reply(
+        &mut self,
+        hook: RestoreHook,
+        proceed: bool,
+    ) -> Result<(), Refusal> {
         if self.state.held != Some(hook) {
-            let reason = format!("CRIU is not waiting at {hook:?} (current hook: {:?})", self.state.held);
+            let reason =
+                format!("CRIU is not waiting at {hook:?} (current hook: {:?})", self.state.held);
             return Err(Refusal::phase("reply to the restore hook", reason));
         }
         if proceed && self.state.fenced {
             return Err(Refusal::phase("continue the restore", "the lease has expired"));
         }
         if proceed && self.state.locks_after.is_some() {
-            return Err(Refusal::phase("continue the restore", "the container lacks its file locks"));
+            return Err(Refusal::phase(
+                "continue the restore",
+                "the container lacks its file locks",
+            ));
         }
         // A pager failure overrides the agent's approval.
         self.restore_verdict = Some(proceed && !self.paging.has_failed());
         Ok(())
     }
 
-    /// Runs the restore to completion. Afterwards the container is either running or has no processes.
+    /// Runs the restore to completion. Afterwards the container is either running or has no
+    /// processes.
     pub(super) fn run_restore(&mut self, restore: PendingRestore) {
         let PendingRestore { params, criu, root, userns, ends } = restore;
         drop(ends);
@@ -222,12 +247,15 @@ impl Shim {
         let mounted = rootfs::prepare_volumes(&self.bundle, userns.as_ref().map(AsFd::as_fd))
             .map_err(|error| chain(&error))
             .and_then(|volumes| {
-                attach_later(&root, MountBacking::Bind, &volumes.mounts).map_err(|error| chain(&error))
+                attach_later(&root, MountBacking::Bind, &volumes.mounts)
+                    .map_err(|error| chain(&error))
             });
         let mut complete_at = Instant::now();
         let restored = mounted.and_then(|()| {
-            criu.run(&mut |notification| self.on_hook(notification, &params.images_dir, &mut complete_at))
-                .map_err(|error| chain(&error))
+            criu.run(&mut |notification| {
+                self.on_hook(notification, &params.images_dir, &mut complete_at)
+            })
+            .map_err(|error| chain(&error))
         });
         self.restoring = None;
         self.unlock_shared_files();
@@ -258,10 +286,11 @@ impl Shim {
             CriuEvent::SetupNamespaces => RestoreHook::SetupNamespaces,
             CriuEvent::PostRestore => {
                 self.unlock_shared_files();
-                // An original that must release its locks can't stay for a post-copy. Any container of the
-                // task may have some.
+                // An original that must release its locks can't stay for a post-copy. Any container
+                // of the task may have some.
                 let is_alone = self.bundle.role == ContainerRole::Standalone;
-                let may_lack_locks = self.state.locks_after.is_some() || self.shared.is_some() && !is_alone;
+                let may_lack_locks =
+                    self.state.locks_after.is_some() || self.shared.is_some() && !is_alone;
                 return self.start_pager(has_contents(images) || may_lack_locks);
             }
             CriuEvent::PreResume => {
@@ -269,7 +298,8 @@ impl Shim {
                 return Ok(());
             }
             CriuEvent::PostResume => {
-                self.state.verified_us = u64::try_from(complete_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                self.state.verified_us =
+                    u64::try_from(complete_at.elapsed().as_micros()).unwrap_or(u64::MAX);
                 RestoreHook::PostRestore
             }
             CriuEvent::OrphanPtsMaster => {
@@ -290,14 +320,17 @@ impl Shim {
     /// Waits for the agent's reply to `hook`, while continuing to serve requests.
     fn await_hook_reply(&mut self, hook: RestoreHook) -> HookResult {
         let pid = self.state.init.map(|init| init.pid);
-        let pid =
-            pid.ok_or_else(|| HookRefusal::because("CRIU did not report the PID of the restored init"))?;
+        let pid = pid.ok_or_else(|| {
+            HookRefusal::because("CRIU did not report the PID of the restored init")
+        })?;
         self.state.held = Some(hook);
         self.persist_state();
         self.broadcast(&ShimEvent::Held { hook, pid });
         while self.restore_verdict.is_none() {
             if self.restoring.as_ref().is_some_and(has_exited) {
-                return Err(HookRefusal::because("the restore ended while waiting for the agent's reply"));
+                return Err(HookRefusal::because(
+                    "the restore ended while waiting for the agent's reply",
+                ));
             }
             self.poll_once().map_err(|error| HookRefusal::because(chain(&error)))?;
         }
@@ -309,18 +342,25 @@ impl Shim {
                 Ok(())
             }
             // Keep the rejection, so that no later hook can override it.
-            Some(false) | None => Err(self.paging.take_hook_error().unwrap_or_else(aborted_by_agent)),
+            Some(false) | None => {
+                Err(self.paging.take_hook_error().unwrap_or_else(aborted_by_agent))
+            }
         }
     }
 
     fn on_restored(&mut self, pid: i32) {
         // Init is the shim's child, so its PID cannot be reused before it is reaped.
         let Ok(pidfd) = pidfd(pid) else {
-            return self.restore_failed("CRIU did not report a valid PID for the restored init".to_owned());
+            return self.restore_failed(
+                "CRIU did not report a valid PID for the restored init".to_owned(),
+            );
         };
-        // If this fails, init has exited already, or it may outlive the shim. In that case the agent finds no
-        // shim and kills the cgroup.
-        log_failure("failed to set the container's parent-death signal", set_parent_death_signal(pid));
+        // If this fails, init has exited already, or it may outlive the shim. In that case the
+        // agent finds no shim and kills the cgroup.
+        log_failure(
+            "failed to set the container's parent-death signal",
+            set_parent_death_signal(pid),
+        );
         if let Some(Err(cause)) = self.output.as_mut().map(ContainerIo::read_terminal) {
             log_error("failed to read the container's terminal", &cause);
         }
@@ -342,7 +382,8 @@ impl Shim {
         }
     }
 
-    /// Cleans up after a failed restore. CRIU has killed the restored processes, but the shim must reap init.
+    /// Cleans up after a failed restore. CRIU has killed the restored processes, but the shim must
+    /// reap init.
     fn restore_failed(&mut self, message: String) {
         log_failure(
             "failed to kill the remaining processes of a failed restore",
@@ -391,19 +432,21 @@ fn start_criu(
     prepare(&criu, spec, stdio.map(|pipe| pipe.map(AsFd::as_fd))).map_err(refused)
 }
 
-/// Checks that `run_dir` and its ancestors are world-searchable. CRIU's child enters the container's user
-/// namespace before it opens the mounts staged there.
+/// Checks that `run_dir` and its ancestors are world-searchable. CRIU's child enters the
+/// container's user namespace before it opens the mounts staged there.
 fn check_searchable(run_dir: &Path) -> Result<(), OsError> {
     for dir in run_dir.ancestors() {
         if fs::metadata(dir).path_context(STAGE, dir)?.permissions().mode() & 0o001 == 0 {
             let text = "directory must be searchable by container users (chmod 711)";
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text)).path_context(STAGE, dir);
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, text))
+                .path_context(STAGE, dir);
         }
     }
     Ok(())
 }
 
-/// Attaches the container's mounts under `run_dir`, from where CRIU bind-mounts them during the restore.
+/// Attaches the container's mounts under `run_dir`, from where CRIU bind-mounts them during the
+/// restore.
 fn stage(
     run_dir: &Path,
     steps: MountSteps,
@@ -438,8 +481,8 @@ fn stage(
     Ok(externals)
 }
 
-/// Attaches the container's `/dev/null` at `at` as a mount of its own, because CRIU accepts only mount points
-/// as sources of external mounts.
+/// Attaches the container's `/dev/null` at `at` as a mount of its own, because CRIU accepts only
+/// mount points as sources of external mounts.
 fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, OsError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let null = open_tree(CWD, dev.join("null"), flags).path_context(STAGE, at)?;
@@ -447,7 +490,8 @@ fn stage_null(dev: &Path, at: &Path) -> Result<PathBuf, OsError> {
     Ok(at.to_owned())
 }
 
-/// Attaches a detached mount at `target` with private propagation, creating the mount point if needed.
+/// Attaches a detached mount at `target` with private propagation, creating the mount point if
+/// needed.
 fn attach(mount: &OwnedFd, target: &Path) -> Result<(), OsError> {
     let attach = || -> io::Result<()> {
         let stat = rustix::fs::fstat(mount)?;
@@ -491,8 +535,9 @@ fn staging_path(root: &Path, backing: MountBacking, number: usize) -> PathBuf {
     root.with_file_name(format!("{backing:?}-{number}").to_lowercase())
 }
 
-/// Creates the mount point for the container's root filesystem under a shared mount. CRIU may run in a copy
-/// of the shim's mount namespace, and shared propagation makes later mounts visible there.
+/// Creates the mount point for the container's root filesystem under a shared mount. CRIU may run
+/// in a copy of the shim's mount namespace, and shared propagation makes later mounts visible
+/// there.
 fn create_shared_root(run_dir: &Path) -> Result<PathBuf, OsError> {
     let shared = run_dir.join("rootfs");
     let root = shared.join("root");

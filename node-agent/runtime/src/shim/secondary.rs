@@ -1,9 +1,10 @@
-//! Forks the init of a secondary container (sidecar or init container) into the namespaces of its task's main
-//! container.
+//! Forks the init of a secondary container (sidecar or init container) into the namespaces of its
+//! task's main container.
 
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 
+use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 use dray_migration::SharedNamespaces;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::{set_child_subreaper, set_dumpable};
@@ -14,7 +15,6 @@ use crate::bundle::ContainerRole;
 use crate::client::Container;
 use crate::pidfd::ProcessHandle;
 use crate::state::read_state;
-use dray_linux::fork::{CloneOptions, Forked, clone3, exit_now};
 
 /// The main container whose namespaces a secondary container joins.
 #[derive(Debug)]
@@ -27,12 +27,18 @@ impl Shim {
     /// Finds the task's main container. Returns `None` unless this is a secondary container.
     pub(super) fn find_main(&self) -> io::Result<Option<MainContainer>> {
         let ContainerRole::Secondary { main, shares } = &self.bundle.role else { return Ok(None) };
-        let [dir, run_dir] = [&self.dir, &self.run_dir].map(|own| own.with_file_name(main.as_str()));
-        // Try the persisted state first, since a shim does not respond while its CRIU runs. An init that has
-        // not been started is not persisted yet.
-        let init = match read_state(&dir, &run_dir).map_err(io::Error::other)?.and_then(|state| state.init) {
+        let [dir, run_dir] =
+            [&self.dir, &self.run_dir].map(|own| own.with_file_name(main.as_str()));
+        // Try the persisted state first, since a shim does not respond while its CRIU runs. An init
+        // that has not been started is not persisted yet.
+        let init = match read_state(&dir, &run_dir)
+            .map_err(io::Error::other)?
+            .and_then(|state| state.init)
+        {
             Some(init) => ProcessHandle::open(init)?,
-            None => Container::new(main.clone(), &dir, &run_dir).init().map_err(io::Error::other)?,
+            None => {
+                Container::new(main.clone(), &dir, &run_dir).init().map_err(io::Error::other)?
+            }
         };
         let init = init.ok_or_else(|| io::Error::other("the task's main container has exited"))?;
         Ok(Some(MainContainer { init, shares: *shares }))
@@ -40,9 +46,9 @@ impl Shim {
 }
 
 impl MainContainer {
-    /// Like [`clone3`], but forks into the namespaces shared with the task's main container. Joining a user
-    /// namespace is irreversible, so an intermediate process joins them, forks a sibling, reports its PID or
-    /// a negated errno, and exits.
+    /// Like [`clone3`], but forks into the namespaces shared with the task's main container.
+    /// Joining a user namespace is irreversible, so an intermediate process joins them, forks a
+    /// sibling, reports its PID or a negated errno, and exits.
     pub(super) fn fork(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
         let (mut reader, mut writer) = io::pipe()?;
         let Forked::Parent(_, intermediate) = clone3(&CloneOptions::default())? else {
@@ -58,21 +64,24 @@ impl MainContainer {
         let mut result = [0; 4];
         reader.read_exact(&mut result)?;
         let result = i32::from_ne_bytes(result);
-        let pid = Pid::from_raw(result.max(0)).ok_or_else(|| io::Error::from_raw_os_error(-result))?;
+        let pid =
+            Pid::from_raw(result.max(0)).ok_or_else(|| io::Error::from_raw_os_error(-result))?;
         Ok(Forked::Parent(result, pidfd_open(pid, PidfdFlags::empty())?))
     }
 
     fn fork_sibling(&self, options: &CloneOptions<'_>) -> io::Result<Forked> {
-        // The other containers must not be able to inspect a process that still has the shim's memory and
-        // descriptors.
+        // The other containers must not be able to inspect a process that still has the shim's
+        // memory and descriptors.
         set_dumpable(false)?;
         let shared = self.shares.namespaces();
         setns(&self.init, CloneFlags::from_bits_retain(shared))?;
         let own = options.flags & !u64::from(shared.cast_unsigned());
-        let forked =
-            clone3(&CloneOptions { flags: own | u64::from(libc::CLONE_PARENT.cast_unsigned()), ..*options })?;
-        // Orphans must be reparented within their container, because CRIU dumps a container as one process
-        // tree.
+        let forked = clone3(&CloneOptions {
+            flags: own | u64::from(libc::CLONE_PARENT.cast_unsigned()),
+            ..*options
+        })?;
+        // Orphans must be reparented within their container, because CRIU dumps a container as one
+        // process tree.
         if matches!(forked, Forked::Child)
             && self.shares == SharedNamespaces::Processes
             && set_child_subreaper(true).is_err()

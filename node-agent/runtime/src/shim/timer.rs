@@ -1,14 +1,15 @@
 //! A pollable timer based on timerfd.
 //!
-//! It counts time spent in suspend, so that a node waking after a lease has expired does not keep running its
-//! containers.
+//! It counts time spent in suspend, so that a node waking after a lease has expired does not keep
+//! running its containers.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
 use rustix::time::{
-    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
+    Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
+    timerfd_settime,
 };
 
 /// A one-shot timer whose descriptor is readable from its expiry until it is set again.
@@ -35,8 +36,8 @@ impl Timer {
         self.arm(duration, TimerfdTimerFlags::empty())
     }
 
-    /// Arms the timer to fire at an absolute time in milliseconds since boot (`CLOCK_BOOTTIME`), immediately
-    /// if that is in the past. `None` disarms it.
+    /// Arms the timer to fire at an absolute time in milliseconds since boot (`CLOCK_BOOTTIME`),
+    /// immediately if that is in the past. `None` disarms it.
     pub(super) fn set_until(&self, boot_ms: Option<u64>) -> io::Result<()> {
         self.arm(boot_ms.map(Duration::from_millis), TimerfdTimerFlags::ABSTIME)
     }

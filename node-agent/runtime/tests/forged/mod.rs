@@ -1,5 +1,5 @@
-//! Tests of CRIU image validation, using real dumps tampered with by a malicious source, and containers from
-//! less restrictive nodes.
+//! Tests of CRIU image validation, using real dumps tampered with by a malicious source, and
+//! containers from less restrictive nodes.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -10,7 +10,9 @@ use dray_runtime::{Bundle, RestoreHook, ShimEvent};
 use nix::sys::stat::stat;
 
 use crate::node::{HOST_ID_BASE, Node, TEST_TIMEOUT, eventually, sh};
-use crate::{COUNTER, Checkpoint, copy, dump_container, prepare, restore_until, start_logging_script};
+use crate::{
+    COUNTER, Checkpoint, copy, dump_container, prepare, restore_until, start_logging_script,
+};
 
 /// The expected error text, and a function that tampers with the image directory.
 type Forgery = (&'static str, fn(&Path));
@@ -33,7 +35,8 @@ fn edit_entries(dir: &Path, name: &str, change: impl FnOnce(&mut Vec<RawMessage<
     fs::write(path, [magic, &wire::encode_body(&entries)].concat()).expect("write");
 }
 
-/// Applies `change` to every message at the field path `way`. Field numbers come from CRIU's `.proto` files.
+/// Applies `change` to every message at the field path `way`. Field numbers come from CRIU's
+/// `.proto` files.
 fn edit(dir: &Path, name: &str, field_path: &[u32], change: impl Fn(&mut RawMessage<'_>)) {
     edit_entries(dir, name, |entries| {
         entries.iter_mut().for_each(|entry| descend(entry, field_path, &change))
@@ -79,8 +82,13 @@ fn add_extent(maps: &mut RawMessage<'_>) {
 
 fn add_memfd_with_taken_id(dir: &Path) {
     edit_entries(dir, "files", |all| {
-        let named =
-            all.iter().find(|file| file.has(3)).expect("a named file").bytes(3).expect("bytes").to_vec();
+        let named = all
+            .iter()
+            .find(|file| file.has(3))
+            .expect("a named file")
+            .bytes(3)
+            .expect("bytes")
+            .to_vec();
         let mut memfd = RawMessage::default();
         memfd.set_numbers(1, [18]);
         memfd.set_bytes(20, [named]);
@@ -91,7 +99,12 @@ fn add_memfd_with_taken_id(dir: &Path) {
 fn add_lock(dir: &Path) {
     use dray_migration::locks::{FileLock, HeldLock, LockAccess, LockKind};
     let mut manifest = dray_migration::manifest::DumpManifest::read(dir).expect("read");
-    let lock = FileLock { kind: LockKind::Posix, access: LockAccess::Read, start: 0, last: Some(u64::MAX) };
+    let lock = FileLock {
+        kind: LockKind::Posix,
+        access: LockAccess::Read,
+        start: 0,
+        last: Some(u64::MAX),
+    };
     manifest.locks.push(HeldLock { process: 1, fd: 1, lock, needs_birth_time: false });
     manifest.write(dir).expect("write");
 }
@@ -113,10 +126,14 @@ const FORGERIES: &[Forgery] = &[
     ("lacks the required no_new_privs", |dir| set(dir, "core-1.", &[5, 10, 18], 0)),
     ("open file limit 1000000", |dir| set(dir, "core-1.", &[3, 8, 1, 2], 1_000_000)),
     ("has no seccomp filter", |dir| set(dir, "core-2.", &[5, 11], 0)),
-    ("process 1 uses rseq", |dir| edit(dir, "core-1.", &[5], |thread| thread.set_bytes(15, [b"\x08\x20"]))),
+    ("process 1 uses rseq", |dir| {
+        edit(dir, "core-1.", &[5], |thread| thread.set_bytes(15, [b"\x08\x20"]))
+    }),
     ("legacy format", |dir| set(dir, "core-1.", &[3, 11], 0)),
     ("seccomp filter chain refers to", |dir| set(dir, "seccomp", &[1, 2], 0)),
-    ("unsupported CRIU image type", |dir| fs::write(dir.join("iptables-9.img"), "").expect("write")),
+    ("unsupported CRIU image type", |dir| {
+        fs::write(dir.join("iptables-9.img"), "").expect("write")
+    }),
     ("unsupported CRIU image type", |dir| fs::write(dir.join("creds-1.img"), "").expect("write")),
     ("unknown field 15 in `inventory_entry`", |dir| set(dir, "inventory", &[15], 1)),
     ("unknown field 16 in `task_core_entry`", |dir| set(dir, "core-1.", &[3, 16], 1)),
@@ -135,7 +152,9 @@ const FORGERIES: &[Forgery] = &[
         edit_mount(dir, "/proc/sys", |mount| mount.set_numbers(5, [0]))
     }),
     ("\"/\" lacks a required flag", |dir| edit_mount(dir, "/", |mount| mount.set_numbers(5, [0]))),
-    ("\"/proc\" has options", |dir| edit_mount(dir, "/proc", |mount| mount.set_numbers(17, [4096]))),
+    ("\"/proc\" has options", |dir| {
+        edit_mount(dir, "/proc", |mount| mount.set_numbers(17, [4096]))
+    }),
     ("\"/dev/mqueue\" does not match the one", |dir| {
         edit_mount(dir, "/dev/mqueue", |mount| mount.set_numbers(1, [1]))
     }),
@@ -154,7 +173,8 @@ const FORGERIES: &[Forgery] = &[
     ("file lock with an invalid descriptor", add_lock),
 ];
 
-/// Attempts a restore that must be rejected before CRIU receives its request, and returns the error message.
+/// Attempts a restore that must be rejected before CRIU receives its request, and returns the error
+/// message.
 fn refusal(node: &Node, from: &Bundle, checkpoint: &Checkpoint) -> String {
     let to = node.script("count-0@2", COUNTER);
     let container = prepare(node, from, &to, checkpoint);
@@ -167,7 +187,10 @@ fn refusal(node: &Node, from: &Bundle, checkpoint: &Checkpoint) -> String {
             other => panic!("{other:?} instead of a refusal"),
         }
     };
-    assert!(!checkpoint.dir.path().join("restore.log").exists(), "CRIU must not have started: {message}");
+    assert!(
+        !checkpoint.dir.path().join("restore.log").exists(),
+        "CRIU must not have started: {message}"
+    );
     node.runtime.delete(&to.instance).expect("delete");
     message
 }
@@ -211,7 +234,8 @@ fn rejects_forged_images_before_criu_runs() {
 #[test]
 fn restore_adds_target_restrictions() {
     // Without flags, unshare(2) does nothing.
-    const UNSHARE_LOOP: &str = "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
+    const UNSHARE_LOOP: &str =
+        "while :; do busybox unshare true 2>/dev/null; echo $?; sleep 0.02; done";
     let a = Node::new();
     let b = Node::new();
     let mut from = a.bundle("count-0@1", &sh(UNSHARE_LOOP));
@@ -252,7 +276,8 @@ fn deleted_file_under_symlink_is_not_created_on_host() {
     fs::set_permissions(&open_to_all, Permissions::from_mode(0o777)).expect("chmod");
     let changed = || stat(&open_to_all).map(|dir| (dir.st_mtime, dir.st_mtime_nsec)).expect("stat");
     let before = changed();
-    let script = format!("busybox mkdir /b; exec 9>/b/x; echo content >&9; busybox rm -r /b; {COUNTER}");
+    let script =
+        format!("busybox mkdir /b; exec 9>/b/x; echo content >&9; busybox rm -r /b; {COUNTER}");
     let (first, container) = start_logging_script(&a, &script);
     let checkpoint = dump_container(&container, &first);
     symlink(&open_to_all, first.upper_dir().join("b")).expect("link");

@@ -1,4 +1,5 @@
-//! Checks that files keep their device and inode numbers when a container's file systems are copied.
+//! Checks that files keep their device and inode numbers when a container's file systems are
+//! copied.
 
 #![expect(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
@@ -137,7 +138,10 @@ fn inodes(top: &Path) -> BTreeMap<PathBuf, [u64; 2]> {
         for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
             let file = entry.metadata().unwrap();
             assert_eq!(file.dev(), top.metadata().unwrap().dev());
-            found.insert(entry.path().strip_prefix(top).unwrap().to_owned(), [file.ino(), entry.ino()]);
+            found.insert(
+                entry.path().strip_prefix(top).unwrap().to_owned(),
+                [file.ino(), entry.ino()],
+            );
             pending.extend(file.is_dir().then(|| entry.path()));
         }
     }
@@ -225,7 +229,8 @@ fn reserved_device_numbers_are_given_out_and_taken_back() {
     assert_eq!(minors(&first), [810, 803]);
     assert_eq!(numbers.find_taken(&[804, 811, 812, 810]).unwrap(), Some(810));
 
-    let clashing = Bundle { device_minors: vec![810, 804], ..node.script("clashing@1", "sleep 99") };
+    let clashing =
+        Bundle { device_minors: vec![810, 804], ..node.script("clashing@1", "sleep 99") };
     node.start(&clashing);
     assert!(matches!(minors(&clashing)[..], [(821..), 804]), "{:?}", minors(&clashing));
 

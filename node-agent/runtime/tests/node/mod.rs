@@ -91,8 +91,10 @@ impl Node {
 
     /// The messages in the log, oldest first.
     pub(crate) fn log(&self, bundle: &Bundle) -> Vec<String> {
-        let files = log_files(&self.runtime.instance_dir(&bundle.instance).join("logs")).expect("a log");
-        let text: String = files.values().map(|path| fs::read_to_string(path).expect("a log file")).collect();
+        let files =
+            log_files(&self.runtime.instance_dir(&bundle.instance).join("logs")).expect("a log");
+        let text: String =
+            files.values().map(|path| fs::read_to_string(path).expect("a log file")).collect();
         let message = |line: &str| {
             let value: serde_json::Value = serde_json::from_str(line).expect("a log line");
             value["m"].as_str().expect("a message").to_owned()
@@ -124,9 +126,10 @@ fn create_image(image: &Path) {
         fs::create_dir_all(image.join(dir)).expect("mkdir");
     }
     fs::copy("/bin/busybox", image.join("bin/busybox")).expect("busybox-static must be installed");
-    for name in
-        ["sh", "cat", "id", "sleep", "true", "false", "ls", "grep", "mount", "hostname", "stty", "tty", "dd"]
-    {
+    for name in [
+        "sh", "cat", "id", "sleep", "true", "false", "ls", "grep", "mount", "hostname", "stty",
+        "tty", "dd",
+    ] {
         symlink("busybox", image.join("bin").join(name)).expect("link");
     }
     fs::write(image.join("etc/passwd"), "root:x:0:0::/root:/bin/sh\nweb:x:101:102::/srv:/bin/sh\n")
@@ -135,13 +138,20 @@ fn create_image(image: &Path) {
 }
 
 pub(crate) fn sh(script: &str) -> SpecOverrides {
-    SpecOverrides { args: Some(vec!["sh".into(), "-c".into(), script.into()]), ..SpecOverrides::default() }
+    SpecOverrides {
+        args: Some(vec!["sh".into(), "-c".into(), script.into()]),
+        ..SpecOverrides::default()
+    }
 }
 
 pub(crate) fn wait_exit(container: &Container) -> ContainerExit {
     let mut events = container.events().expect("events");
     loop {
-        match events.next_within(TEST_TIMEOUT).expect("an event in time").expect("the shim is running") {
+        match events
+            .next_within(TEST_TIMEOUT)
+            .expect("an event in time")
+            .expect("the shim is running")
+        {
             ShimEvent::Exited { exit } => return exit,
             ShimEvent::State { state } => match state.exit {
                 Some(exit) => return exit,

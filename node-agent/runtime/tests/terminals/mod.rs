@@ -27,7 +27,8 @@ struct Task {
 #[test]
 fn sessions_keep_terminals() {
     let task = Task::start(SpecOverrides { terminal: false, ..perl(include_str!("sessions.pl")) });
-    let with_terminal = task.processes().filter(|process| process.stat().expect("stat").tty_nr != 0);
+    let with_terminal =
+        task.processes().filter(|process| process.stat().expect("stat").tty_nr != 0);
     assert_eq!(with_terminal.count(), 14);
     task.migrate().migrate();
 }
@@ -76,7 +77,8 @@ fn preflight_reports_terminal_blockers() {
         ),
         (
             "give_up *STDIN",
-            "1 (perl) has the container's terminal open, but no session uses it as its controlling terminal",
+            "1 (perl) has the container's terminal open, but no session uses it as its \
+             controlling terminal",
         ),
         (
             "child { opened '/dev/tty'; setsid }",
@@ -97,7 +99,8 @@ fn forged_terminal_metadata_fails_restore() {
     let task = Task::start(perl("child {}"));
     let checkpoint = dump_container(&task.container, &task.bundle);
     let path = checkpoint.images().join("dray.json");
-    let truth: Value = serde_json::from_slice(&fs::read(&path).expect("read")).expect("a description");
+    let truth: Value =
+        serde_json::from_slice(&fs::read(&path).expect("read")).expect("a description");
     for (field, forged, expected) in [
         ("number", json!(u32::MAX), "do not match"),
         ("number", json!(7), "Unable to open"),
@@ -114,7 +117,9 @@ fn forged_terminal_metadata_fails_restore() {
             restore_until(&node, &task.bundle, &bundle, &checkpoint, RestoreHook::SetupNamespaces);
         restored.reply_to_hook(RestoreHook::SetupNamespaces, true).expect("reply to the hook");
         match events.next_within(TEST_TIMEOUT).expect("in time").expect("alive") {
-            ShimEvent::RestoreFailed { message } => assert!(message.contains(expected), "{field}: {message}"),
+            ShimEvent::RestoreFailed { message } => {
+                assert!(message.contains(expected), "{field}: {message}")
+            }
             other => panic!("{field}: {other:?}"),
         }
         eventually("nothing is left", || bundle.cgroup.pids().expect("pids").is_empty());
@@ -123,8 +128,10 @@ fn forged_terminal_metadata_fails_restore() {
 
 /// Returns overrides that run `script` on a terminal with the host's Perl.
 fn perl(script: &str) -> SpecOverrides {
-    let program =
-        format!("{}END {{ sleep while 1 }} {script}; print qq(ready\\n)", include_str!("prelude.pl"));
+    let program = format!(
+        "{}END {{ sleep while 1 }} {script}; print qq(ready\\n)",
+        include_str!("prelude.pl")
+    );
     SpecOverrides {
         args: Some(vec!["perl".into(), "-e".into(), program]),
         mounts: vec![bind_shared(Path::new("/usr"), Path::new("/usr"), true)],
@@ -165,10 +172,13 @@ impl Task {
         }
         assert_eq!(before.len(), after.len());
         moved.container.reply_to_hook(RestoreHook::PostRestore, true).expect("reply to the hook");
-        while !matches!(events.next_within(TEST_TIMEOUT).expect("in time"), Some(ShimEvent::Restored { .. }))
-        {
-        }
-        eventually("all pages are loaded", || !moved.container.status().expect("status").loading_pages);
+        while !matches!(
+            events.next_within(TEST_TIMEOUT).expect("in time"),
+            Some(ShimEvent::Restored { .. })
+        ) {}
+        eventually("all pages are loaded", || {
+            !moved.container.status().expect("status").loading_pages
+        });
         moved
     }
 
@@ -183,20 +193,29 @@ impl Task {
 
     fn blockers(&self) -> Vec<String> {
         let state = self.container.status().expect("status");
-        let freezer = Freezer::at(self.bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer");
+        let freezer =
+            Freezer::at(self.bundle.cgroup.freezer_dir().expect("a freezer")).expect("freezer");
         let mounts: Vec<_> = state.externals.into_iter().map(|external| external.path).collect();
-        let report = preflight::inspect(state.init.expect("init").pid, &freezer, &mounts).expect("a report");
-        let problem =
-            |message: String| message.split_once(": ").expect("a problem and a remedy").0.to_owned();
+        let report =
+            preflight::inspect(state.init.expect("init").pid, &freezer, &mounts).expect("a report");
+        let problem = |message: String| {
+            message.split_once(": ").expect("a problem and a remedy").0.to_owned()
+        };
         report.blockers.iter().map(ToString::to_string).map(problem).collect()
     }
 
     fn processes(&self) -> impl Iterator<Item = Process> {
-        self.bundle.cgroup.pids().expect("pids").into_iter().map(|pid| Process::new(pid).expect("a process"))
+        self.bundle
+            .cgroup
+            .pids()
+            .expect("pids")
+            .into_iter()
+            .map(|pid| Process::new(pid).expect("a process"))
     }
 
     fn terminals(&self) -> Vec<String> {
-        let mut lines: Vec<String> = self.processes().flat_map(|process| describe(&process)).collect();
+        let mut lines: Vec<String> =
+            self.processes().flat_map(|process| describe(&process)).collect();
         lines.sort();
         lines
     }
@@ -210,14 +229,17 @@ fn describe(process: &Process) -> Vec<String> {
     let terminal = stat.tty_nr;
     let foreground = stat.tpgid == stat.pgrp;
     let pending = status.shdpnd;
-    let mut lines =
-        vec![format!("{name} has terminal {terminal}, foreground {foreground}, signals {pending:x}")];
-    let pidfd = pidfd_open(Pid::from_raw(process.pid).expect("a pid"), PidfdFlags::empty()).expect("pidfd");
+    let mut lines = vec![format!(
+        "{name} has terminal {terminal}, foreground {foreground}, signals {pending:x}"
+    )];
+    let pidfd =
+        pidfd_open(Pid::from_raw(process.pid).expect("a pid"), PidfdFlags::empty()).expect("pidfd");
     for fd in process.fd().expect("descriptors").flatten() {
         let target = format!("{:?}", fd.target);
         if target.contains("/dev/pts/") || target.contains("/dev/tty") {
-            let file =
-                File::from(pidfd_getfd(&pidfd, fd.fd, PidfdGetfdFlags::empty()).expect("a descriptor"));
+            let file = File::from(
+                pidfd_getfd(&pidfd, fd.fd, PidfdGetfdFlags::empty()).expect("a descriptor"),
+            );
             let owner = file.metadata().map(|found| (found.uid(), found.gid(), found.mode()));
             // These two flags only show whether a slave was opened by path or through its master.
             let flags = fcntl_getfl(&file).map(|flags| flags - OFlags::LARGEFILE - OFlags::CLOEXEC);

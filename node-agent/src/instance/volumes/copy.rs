@@ -47,7 +47,8 @@ impl LocalVolume {
         let name = self.dir.file_name().unwrap_or_default().display().to_string();
         sender.on_gap(move |gap| {
             let message = format!(
-                "write tracking failed for volume {name}, falling back to slow checksum comparison: {gap}"
+                "write tracking failed for volume {name}, falling back to slow checksum \
+                 comparison: {gap}"
             );
             node.warn(None, "VolumeTrackingGap", message);
         })
@@ -69,7 +70,8 @@ impl LocalVolume {
         Ok(LocalReplica::open(&self.dir, size_bytes.next_multiple_of(4096), link)?)
     }
 
-    /// Unmounts the volume, and remembers how it differs from its replica, with which it may have swapped roles.
+    /// Unmounts the volume, and remembers how it differs from its replica, with which it may have
+    /// swapped roles.
     pub(super) fn unmount(&self, machine: &Machine) -> Result<()> {
         let links = &machine.volume_links;
         let device = links.sender(&self.dir).and_then(|_| LoopDevice::find(&self.image()).ok()?);

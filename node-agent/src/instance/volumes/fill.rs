@@ -1,17 +1,19 @@
 //! Populates empty volumes with the container image's files at their mount paths (`fromImage`).
 
-use super::{LocalVolume, volumes};
-use crate::machine::Machine;
+use std::fs::{self, File};
+
 use anyhow::{Context as _, Result};
 use dray_image::ImageFiles;
 use dray_model::ids::InstanceId;
 use dray_model::spec::{Container, VolumeMount};
 use rustix::fs::{XattrFlags, fgetxattr, fremovexattr, fsetxattr, syncfs};
 use rustix::io::Errno;
-use std::fs::{self, File};
 
-/// Populates a container's empty volumes with the files that its container image has at their mount paths. No
-/// container of the task may be running.
+use super::{LocalVolume, volumes};
+use crate::machine::Machine;
+
+/// Populates a container's empty volumes with the files that its container image has at their mount
+/// paths. No container of the task may be running.
 pub(crate) fn fill_volumes(
     machine: &Machine,
     id: &InstanceId,
@@ -27,9 +29,14 @@ pub(crate) fn fill_volumes(
     Ok(())
 }
 
-fn fill(local: &LocalVolume, container: &str, wanted: &VolumeMount, image: ImageFiles<'_>) -> Result<()> {
-    // This attribute reveals an interrupted copy, also in a replica. No container can see or set it. It
-    // must be removed before the container writes to the volume.
+fn fill(
+    local: &LocalVolume,
+    container: &str,
+    wanted: &VolumeMount,
+    image: ImageFiles<'_>,
+) -> Result<()> {
+    // This attribute reveals an interrupted copy, also in a replica. No container can see or set
+    // it. It must be removed before the container writes to the volume.
     let marker = format!("trusted.dray.filling.{container}");
     let root = File::open(local.mount_point())?;
     let mut is_marked = match fgetxattr(&root, &marker, &mut [0_u8; 0]) {

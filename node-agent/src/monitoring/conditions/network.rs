@@ -26,7 +26,11 @@ pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) ->
     let mut unreachable = Vec::new();
     for (name, peer) in &assignment.peers {
         let address = peer.overlay_ip;
-        if machine.blocking(move |machine| Ok(machine.network()?.ping(address)?)).await.unwrap_or(false) {
+        if machine
+            .blocking(move |machine| Ok(machine.network()?.ping(address)?))
+            .await
+            .unwrap_or(false)
+        {
             return Ok(());
         }
         if ask_silence(machine, name, peer).await.is_some() {
@@ -41,8 +45,8 @@ pub(super) async fn check_overlay(machine: &Machine, assignment: &Assignment) ->
     let port = if network.spec().is_encrypted { WIREGUARD_PORT } else { network.spec().port };
     ensure!(
         unreachable.is_empty(),
-        "pings of {} bytes to {} get no answer through the overlay: allow UDP port {port} between the machines, and \
-         check that they agree on `encryption`, `[vxlan]` and the MTU",
+        "pings of {} bytes to {} get no answer through the overlay: allow UDP port {port} between \
+         the machines, and check that they agree on `encryption`, `[vxlan]` and the MTU",
         network.mtu(),
         unreachable.join(", ")
     );
@@ -54,19 +58,27 @@ pub(super) fn check_dns(machine: &Machine) -> Result<()> {
     check_passes(machine, resolver, "drops its tasks' DNS queries")?;
 
     let connected = TcpStream::connect_timeout(&(resolver, 53).into(), CONNECT_TIMEOUT);
-    connected.map(drop).with_context(|| format!("nothing serves DNS at {resolver}; see the agent's log"))
+    connected
+        .map(drop)
+        .with_context(|| format!("nothing serves DNS at {resolver}; see the agent's log"))
 }
 
 pub(super) async fn check_forwarding(machine: &Machine, assignment: &Assignment) -> Result<()> {
     let destination = assignment.peers.values().next().map_or(OUTSIDE, |peer| peer.underlay_ip);
     machine
-        .blocking(move |machine| check_passes(machine, destination, "doesn't forward its tasks' packets"))
+        .blocking(move |machine| {
+            check_passes(machine, destination, "doesn't forward its tasks' packets")
+        })
         .await
 }
 
 fn check_passes(machine: &Machine, destination: Ipv4Addr, symptom: &str) -> Result<()> {
     let network = machine.network()?;
-    ensure!(!network.is_blocked(destination)?, "the machine {symptom}: {}", network.firewall_remedy());
+    ensure!(
+        !network.is_blocked(destination)?,
+        "the machine {symptom}: {}",
+        network.firewall_remedy()
+    );
     Ok(())
 }
 

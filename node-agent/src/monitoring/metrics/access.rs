@@ -1,9 +1,10 @@
-//! Has a scheduler check who may read metrics. While none responds, the last verdicts hold, because that is when
-//! metrics are needed most.
+//! Has a scheduler check who may read metrics. While none responds, the last verdicts hold, because
+//! that is when metrics are needed most.
 
-use super::Refusal;
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
 use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::{Peer, PeerCertificate, PeerError};
 use dray_proto::internal::UserCredential;
@@ -12,11 +13,12 @@ use dray_proto::internal::user_credential::Credential;
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
-use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
 use tokio::time::timeout;
 use tonic::Code;
+
+use super::Refusal;
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
 
 /// How long a credential is accepted without asking again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -30,7 +32,8 @@ pub(super) struct Access {
     node: NodeHandle,
     /// When each accepted credential was last checked.
     accepted: Mutex<HashMap<Credential, Instant>>,
-    /// Held while an unknown token is checked, so that strangers can't flood the schedulers through the nodes.
+    /// Held while an unknown token is checked, so that strangers can't flood the schedulers through
+    /// the nodes.
     stranger: tokio::sync::Mutex<()>,
 }
 
@@ -44,12 +47,21 @@ impl Access {
         }
     }
 
-    pub(super) async fn check(&self, headers: &HeaderMap, peer: &PeerCertificate) -> Result<(), Refusal> {
-        let credential = match (headers.get(AUTHORIZATION), peer.as_ref().map(|client| &client.peer)) {
-            (Some(header), _) => Credential::Authorization(header.to_str().unwrap_or_default().into()),
-            (None, Ok(Peer::User(name))) => Credential::User(name.clone()),
-            (None, _) => return Err((StatusCode::UNAUTHORIZED, PeerError::NoCertificate.to_string())),
-        };
+    pub(super) async fn check(
+        &self,
+        headers: &HeaderMap,
+        peer: &PeerCertificate,
+    ) -> Result<(), Refusal> {
+        let credential =
+            match (headers.get(AUTHORIZATION), peer.as_ref().map(|client| &client.peer)) {
+                (Some(header), _) => {
+                    Credential::Authorization(header.to_str().unwrap_or_default().into())
+                }
+                (None, Ok(Peer::User(name))) => Credential::User(name.clone()),
+                (None, _) => {
+                    return Err((StatusCode::UNAUTHORIZED, PeerError::NoCertificate.to_string()));
+                }
+            };
         let checked = self.accepted.lock().get(&credential).copied();
         let _turn = match checked {
             Some(at) if at.elapsed() < RECHECK_INTERVAL => return Ok(()),
@@ -79,7 +91,9 @@ impl Access {
     fn accept(&self, credential: Credential) {
         let mut accepted = self.accepted.lock();
         accepted.insert(credential, Instant::now());
-        if let Some(oldest) = accepted.values().min().copied().filter(|_| accepted.len() > ACCEPTED_MAX) {
+        if let Some(oldest) =
+            accepted.values().min().copied().filter(|_| accepted.len() > ACCEPTED_MAX)
+        {
             accepted.retain(|_, at| *at > oldest);
         }
     }
@@ -87,18 +101,27 @@ impl Access {
     /// Returns the verdict of the first scheduler that has one.
     async fn ask_any(&self, credential: &Credential) -> Option<Result<(), Refusal>> {
         for scheduler in self.node.schedulers(&self.machine.config.schedulers) {
-            if let Ok(Some(verdict)) = timeout(CHECK_TIMEOUT, self.ask(scheduler, credential)).await {
+            if let Ok(Some(verdict)) = timeout(CHECK_TIMEOUT, self.ask(scheduler, credential)).await
+            {
                 return Some(verdict);
             }
         }
         None
     }
 
-    async fn ask(&self, scheduler: SocketAddr, credential: &Credential) -> Option<Result<(), Refusal>> {
-        let channel =
-            self.machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler).ok()?;
+    async fn ask(
+        &self,
+        scheduler: SocketAddr,
+        credential: &Credential,
+    ) -> Option<Result<(), Refusal>> {
+        let channel = self
+            .machine
+            .credentials
+            .channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)
+            .ok()?;
         let request = UserCredential { credential: Some(credential.clone()) };
-        let Err(status) = AccessServiceClient::new(channel).check_metrics_access(request).await else {
+        let Err(status) = AccessServiceClient::new(channel).check_metrics_access(request).await
+        else {
             return Some(Ok(()));
         };
         match status.code() {

@@ -1,9 +1,7 @@
-//! The metrics of the containers that this node owns, under cAdvisor's names and with the labels that it has under
-//! Docker (`name`, `image`) and under Kubernetes (`namespace`, `pod`, `container`).
+//! The metrics of the containers that this node owns, under cAdvisor's names and with the labels
+//! that it has under Docker (`name`, `image`) and under Kubernetes (`namespace`, `pod`,
+//! `container`).
 
-use crate::instance::{InstanceContainer, Links, local_volume, read_totals};
-use crate::lifecycle::CPU_PERIOD_US;
-use crate::machine::Machine;
 use dray_agent_core::counters::{Counter, Totals};
 use dray_linux::clock::unix_ms;
 use dray_model::assignment::Assignment;
@@ -12,19 +10,31 @@ use dray_model::spec::Container;
 use dray_runtime::CgroupUsage;
 use dray_telemetry::{Labels, Scrape, task_labels};
 
+use crate::instance::{InstanceContainer, Links, local_volume, read_totals};
+use crate::lifecycle::CPU_PERIOD_US;
+use crate::machine::Machine;
+
 /// Counters, each with its name and help text. Those in microseconds are exported in seconds.
 type Counters = &'static [(Counter, &'static str, &'static str)];
 
 const PLAIN: Counters = &[
     (Counter::UserUs, "container_cpu_user_seconds_total", "CPU time in user mode"),
     (Counter::SystemUs, "container_cpu_system_seconds_total", "CPU time in the kernel"),
-    (Counter::Periods, "container_cpu_cfs_periods_total", "Periods in which the CPU limit was enforced"),
+    (
+        Counter::Periods,
+        "container_cpu_cfs_periods_total",
+        "Periods in which the CPU limit was enforced",
+    ),
     (
         Counter::ThrottledPeriods,
         "container_cpu_cfs_throttled_periods_total",
         "Periods in which the CPU limit was reached",
     ),
-    (Counter::ThrottledUs, "container_cpu_cfs_throttled_seconds_total", "Time throttled by the CPU limit"),
+    (
+        Counter::ThrottledUs,
+        "container_cpu_cfs_throttled_seconds_total",
+        "Time throttled by the CPU limit",
+    ),
     (
         Counter::CpuPressureUs,
         "container_pressure_cpu_waiting_seconds_total",
@@ -42,18 +52,30 @@ const PLAIN: Counters = &[
     ),
     (Counter::OomKills, "container_oom_events_total", "Processes killed for lack of memory"),
     (Counter::ReadBytes, "container_fs_reads_bytes_total", "Bytes read from disk, on cgroup v2"),
-    (Counter::WrittenBytes, "container_fs_writes_bytes_total", "Bytes written to disk, on cgroup v2"),
+    (
+        Counter::WrittenBytes,
+        "container_fs_writes_bytes_total",
+        "Bytes written to disk, on cgroup v2",
+    ),
 ];
 const CPU: Counters = &[(Counter::CpuUs, "container_cpu_usage_seconds_total", "CPU time")];
 const NETWORK: Counters = &[
-    (Counter::ReceivedBytes, "container_network_receive_bytes_total", "Bytes that the task has received"),
+    (
+        Counter::ReceivedBytes,
+        "container_network_receive_bytes_total",
+        "Bytes that the task has received",
+    ),
     (
         Counter::ReceivedPackets,
         "container_network_receive_packets_total",
         "Packets that the task has received",
     ),
     (Counter::SentBytes, "container_network_transmit_bytes_total", "Bytes that the task has sent"),
-    (Counter::SentPackets, "container_network_transmit_packets_total", "Packets that the task has sent"),
+    (
+        Counter::SentPackets,
+        "container_network_transmit_packets_total",
+        "Packets that the task has sent",
+    ),
 ];
 
 struct Sample<'a> {
@@ -63,17 +85,26 @@ struct Sample<'a> {
     totals: Totals,
 }
 
-pub(super) fn add(scrape: &mut Scrape, machine: &Machine, assignment: &Assignment, skips_frozen: bool) {
+pub(super) fn add(
+    scrape: &mut Scrape,
+    machine: &Machine,
+    assignment: &Assignment,
+    skips_frozen: bool,
+) {
     let links = Links::read();
-    let owned =
-        assignment.tasks.values().flat_map(|task| InstanceContainer::containers(&task.instance(), task));
-    // A migration carries the counters as of its freeze, but they still creep up here, and would then go back.
-    let may_leave = |task| skips_frozen || assignment.migrations.values().any(|one| one.task.task == task);
+    let owned = assignment
+        .tasks
+        .values()
+        .flat_map(|task| InstanceContainer::containers(&task.instance(), task));
+    // A migration carries the counters as of its freeze, but they still creep up here, and would
+    // then go back.
+    let may_leave =
+        |task| skips_frozen || assignment.migrations.values().any(|one| one.task.task == task);
     let samples = owned.filter_map(|(member, spec)| {
         let (usage, totals) =
             read_totals(machine, &member, &links).ok().filter(|(usage, _)| usage.pids > 0)?;
-        let is_skipped =
-            may_leave(member.instance.task.clone()) && machine.cgroup(&member).is_frozen().unwrap_or(true);
+        let is_skipped = may_leave(member.instance.task.clone())
+            && machine.cgroup(&member).is_frozen().unwrap_or(true);
         (!is_skipped).then(|| Sample { labels: labels(&member, spec), spec, usage, totals })
     });
     let samples: Vec<Sample<'_>> = samples.collect();
@@ -82,11 +113,13 @@ pub(super) fn add(scrape: &mut Scrape, machine: &Machine, assignment: &Assignmen
         [(PLAIN, None), (CPU, Some(("cpu", "total"))), (NETWORK, Some(("interface", "eth0")))]
     {
         let label = label.map(|(key, value)| (key, value.to_owned()));
-        let mut rows = scrape.rows(&samples, |one| one.labels.iter().chain(&label).cloned().collect());
+        let mut rows =
+            scrape.rows(&samples, |one| one.labels.iter().chain(&label).cloned().collect());
         for (counter, name, help) in counters {
             let unit = if name.ends_with("_seconds_total") { 1e6 } else { 1.0 };
-            rows = rows
-                .add(name, help, |one| one.totals.counters.get(counter).map(|value| *value as f64 / unit));
+            rows = rows.add(name, help, |one| {
+                one.totals.counters.get(counter).map(|value| *value as f64 / unit)
+            });
         }
     }
 }
@@ -96,20 +129,26 @@ fn add_gauges(scrape: &mut Scrape, samples: &[Sample<'_>]) {
     scrape
         .rows(samples, |one| one.labels.clone())
         .add("container_last_seen", "The time of the scrape", |_| now_s)
-        .add("container_start_time_seconds", "When the container started", |one| one.totals.started_s)
+        .add("container_start_time_seconds", "When the container started", |one| {
+            one.totals.started_s
+        })
         .add("container_memory_usage_bytes", "Memory in use, with all page cache", |one| {
             one.usage.memory_bytes
         })
-        .add("container_memory_working_set_bytes", "Memory in use, without inactive page cache", |one| {
-            one.usage.working_set_bytes
-        })
+        .add(
+            "container_memory_working_set_bytes",
+            "Memory in use, without inactive page cache",
+            |one| one.usage.working_set_bytes,
+        )
         .add("container_memory_rss", "Anonymous memory in bytes", |one| one.usage.anonymous_bytes)
         .add("container_memory_cache", "Page cache in bytes", |one| one.usage.cache_bytes)
         .add("container_threads", "Processes and threads", |one| one.usage.pids)
         .add("container_spec_memory_limit_bytes", "The memory limit, or 0", |one| {
             one.spec.resources.limits.memory.map_or(0, |limit| limit.0)
         })
-        .add("container_spec_cpu_period", "The period of the CPU limit in microseconds", |_| CPU_PERIOD_US)
+        .add("container_spec_cpu_period", "The period of the CPU limit in microseconds", |_| {
+            CPU_PERIOD_US
+        })
         .add("container_spec_cpu_quota", "The CPU limit in microseconds per period", |one| {
             one.spec.resources.limits.cpu.map(|limit| limit.0 * CPU_PERIOD_US / 1000)
         });
@@ -117,23 +156,30 @@ fn add_gauges(scrape: &mut Scrape, samples: &[Sample<'_>]) {
 
 /// Adds how full the mounted volumes are.
 pub(super) fn add_volumes(scrape: &mut Scrape, machine: &Machine, assignment: &Assignment) {
-    let mounted =
-        assignment.tasks.values().flat_map(|task| task.volumes.iter().map(|volume| (&task.task, volume)));
+    let mounted = assignment
+        .tasks
+        .values()
+        .flat_map(|task| task.volumes.iter().map(|volume| (&task.task, volume)));
     let measured = mounted.filter_map(|(task, volume)| {
         let local = local_volume(machine, &volume.dir);
         Some((task, &volume.name, dray_volume::usage(&local.image(), &local.mount_point()).ok()?))
     });
     scrape
-        .rows(measured, |(task, name, _)| [task_labels(task), vec![("volume", name.to_string())]].concat())
+        .rows(measured, |(task, name, _)| {
+            [task_labels(task), vec![("volume", name.to_string())]].concat()
+        })
         .add("dray_volume_used_bytes", "Used space in a volume", |(.., usage)| usage.used_bytes)
-        .add("dray_volume_available_bytes", "Free space in a volume", |(.., usage)| usage.free_bytes);
+        .add("dray_volume_available_bytes", "Free space in a volume", |(.., usage)| {
+            usage.free_bytes
+        });
 }
 
-/// Only `id` changes when the task migrates. Without that, a task that returns to a node would continue its old series,
-/// whose rate would then include what the task has counted elsewhere.
+/// Only `id` changes when the task migrates. Without that, a task that returns to a node would
+/// continue its old series, whose rate would then include what the task has counted elsewhere.
 fn labels(member: &InstanceContainer, spec: &Container) -> Labels {
     let task = &member.instance.task;
-    let name = member.secondary_name().map_or_else(|| task.to_string(), |name| format!("{task}/{name}"));
+    let name =
+        member.secondary_name().map_or_else(|| task.to_string(), |name| format!("{task}/{name}"));
     let own = [
         ("id", format!("/dray/{member}")),
         ("name", name),

@@ -1,5 +1,8 @@
 //! Resolves cluster DNS names from the catalog of workloads and their tasks. Does no I/O.
 
+use std::fmt::Display;
+use std::net::Ipv4Addr;
+
 use dray_model::catalog::{Catalog, Service};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::namespace::{absolute, qualify};
@@ -7,11 +10,9 @@ use dray_model::spec::Protocol;
 use hickory_proto::rr::rdata::{A, PTR, SRV};
 use hickory_proto::rr::{Name, RData, RecordType};
 use ipnet::Ipv4Net;
-use std::fmt::Display;
-use std::net::Ipv4Addr;
 
-/// TTL of cluster DNS records in seconds. A cached list of ready tasks would outlive their deregistration, and the
-/// server is on the client's own node.
+/// TTL of cluster DNS records in seconds. A cached list of ready tasks would outlive their
+/// deregistration, and the server is on the client's own node.
 const TTL_S: u32 = 0;
 
 /// The cluster's address ranges for task IPs and service IPs.
@@ -32,8 +33,9 @@ pub(super) enum Answer {
     Forward,
 }
 
-/// Resolves a DNS query against the catalog of workloads and their tasks. `name` is fully qualified, with a
-/// trailing dot. A workload or task without a namespace is in `own`, the client's namespace.
+/// Resolves a DNS query against the catalog of workloads and their tasks. `name` is fully
+/// qualified, with a trailing dot. A workload or task without a namespace is in `own`, the client's
+/// namespace.
 pub(super) fn answer(
     catalog: &Catalog,
     ranges: &ClusterRanges,
@@ -46,29 +48,31 @@ pub(super) fn answer(
     let known = match labels.as_slice() {
         // RFC 6761: `localhost` names always resolve to the loopback address.
         [.., "localhost"] => Some(records(vec![Ipv4Addr::LOCALHOST], kind)),
-        [port, protocol @ ("_tcp" | "_udp"), workload @ ..] => {
-            service(catalog, &full(workload)).map(|found| srv_records(found, own, port, protocol, kind))
-        }
+        [port, protocol @ ("_tcp" | "_udp"), workload @ ..] => service(catalog, &full(workload))
+            .map(|found| srv_records(found, own, port, protocol, kind)),
         [d, c, b, a, "in-addr", "arpa"] => {
             let address = format!("{a}.{b}.{c}.{d}").parse().ok();
             address.map(|address| reverse_lookup(catalog, ranges, own, address, kind))
         }
         host => {
-            let tasks = host.strip_prefix(&["tasks"]).and_then(|workload| service(catalog, &full(workload)));
-            let addresses =
-                tasks.map(|(_, service)| service.ready().collect()).or_else(|| find(catalog, &full(host)));
+            let tasks = host
+                .strip_prefix(&["tasks"])
+                .and_then(|workload| service(catalog, &full(workload)));
+            let addresses = tasks
+                .map(|(_, service)| service.ready().collect())
+                .or_else(|| find(catalog, &full(host)));
             addresses.map(|addresses| records(addresses, kind))
         }
     };
     known.unwrap_or(Answer::Forward)
 }
 
-/// Resolves a name in the querying task's `hostAliases`. `target` is what the alias points to: an IP address,
-/// workload or task.
+/// Resolves a name in the querying task's `hostAliases`. `target` is what the alias points to: an
+/// IP address, workload or task.
 ///
-/// Applications from Compose files bind to their own name, so an alias for the task's own workload resolves
-/// to the task itself. The result never depends on readiness, because applications cache an address for as
-/// long as they run.
+/// Applications from Compose files bind to their own name, so an alias for the task's own workload
+/// resolves to the task itself. The result never depends on readiness, because applications cache
+/// an address for as long as they run.
 pub(super) fn answer_alias(
     catalog: &Catalog,
     (client, own): (Ipv4Addr, &str),
@@ -78,7 +82,9 @@ pub(super) fn answer_alias(
     let full = qualify(target, own);
     let addresses = match (target.parse(), service(catalog, &full)) {
         (Ok(address), _) => Some(vec![address]),
-        (_, Some((_, service))) if service.tasks.values().any(|task| task.ip == client) => Some(vec![client]),
+        (_, Some((_, service))) if service.tasks.values().any(|task| task.ip == client) => {
+            Some(vec![client])
+        }
         _ => find(catalog, &full),
     };
     addresses.map_or(Answer::NxDomain, |addresses| records(addresses, kind))
@@ -92,7 +98,9 @@ fn service<'a>(catalog: &'a Catalog, name: &str) -> Option<(&'a WorkloadName, &'
 fn find(catalog: &Catalog, host: &str) -> Option<Vec<Ipv4Addr>> {
     if let Some((_, service)) = service(catalog, host) {
         // A job has no service IP, so use the IPs of its ready tasks.
-        return Some(service.address.map_or_else(|| service.ready().collect(), |address| vec![address]));
+        return Some(
+            service.address.map_or_else(|| service.ready().collect(), |address| vec![address]),
+        );
     }
     let task: TaskId = host.parse().ok()?;
     let member = catalog.services.get(&task.workload)?.tasks.get(&task.slot)?;
@@ -105,7 +113,8 @@ fn records(addresses: Vec<Ipv4Addr>, kind: RecordType) -> Answer {
 
 /// Answers a query for an existing name with those of its records that have the queried type.
 fn of_type(records: impl IntoIterator<Item = RData>, kind: RecordType) -> Answer {
-    let wanted = records.into_iter().filter(|data| kind == RecordType::ANY || kind == data.record_type());
+    let wanted =
+        records.into_iter().filter(|data| kind == RecordType::ANY || kind == data.record_type());
     Answer::Records(wanted.map(|data| (TTL_S, data)).collect())
 }
 
@@ -119,10 +128,12 @@ fn srv_records(
 ) -> Answer {
     let protocol = if protocol == "_tcp" { Protocol::Tcp } else { Protocol::Udp };
     let mut ports = service.ports.iter();
-    let port = ports.find(|port| name.strip_prefix('_') == Some(&port.name) && port.protocol == protocol);
+    let port =
+        ports.find(|port| name.strip_prefix('_') == Some(&port.name) && port.protocol == protocol);
     let Some(port) = port else { return Answer::NxDomain };
     let ready = service.tasks.iter().filter(|(_, task)| task.ready);
-    let targets = ready.filter_map(|(slot, _)| Name::from_ascii(spelled(task(workload, *slot), own)).ok());
+    let targets =
+        ready.filter_map(|(slot, _)| Name::from_ascii(spelled(task(workload, *slot), own)).ok());
     of_type(targets.map(|target| RData::SRV(SRV::new(0, 1, port.port, target))), kind)
 }
 
@@ -130,13 +141,14 @@ fn task(workload: &WorkloadName, slot: u32) -> TaskId {
     TaskId { workload: workload.clone(), slot }
 }
 
-/// Spells a full name for a client in the namespace `own`, which would take `db` for its own workload.
+/// Spells a full name for a client in the namespace `own`, which would take `db` for its own
+/// workload.
 fn spelled(name: impl Display, own: &str) -> String {
     absolute(&name.to_string(), own) + "."
 }
 
-/// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't know them
-/// and may be slow to fail.
+/// Reverse (PTR) lookup. Cluster addresses are never forwarded, because upstream resolvers don't
+/// know them and may be slow to fail.
 fn reverse_lookup(
     catalog: &Catalog,
     ranges: &ClusterRanges,
@@ -152,15 +164,18 @@ fn reverse_lookup(
         let whole = (service.address == Some(address)).then(|| spelled(name, own));
         task.map(|(slot, _)| spelled(self::task(name, *slot), own)).or(whole)
     });
-    let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else { return Answer::NxDomain };
+    let Some(name) = name.and_then(|name| Name::from_ascii(name).ok()) else {
+        return Answer::NxDomain;
+    };
     of_type([RData::PTR(PTR(name))], kind)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::catalog::ServiceTask;
     use dray_model::spec::Port;
+
+    use super::*;
 
     fn catalog() -> Catalog {
         let member = |last, ready| ServiceTask {
@@ -173,7 +188,12 @@ mod tests {
         let shop = Service {
             address: Some(Ipv4Addr::new(10, 89, 0, 2)),
             tasks: [(0, member(5, true)), (1, member(6, false)), (2, member(7, true))].into(),
-            ports: vec![Port { name: "http".into(), port: 8080, protocol: Protocol::Tcp, publish: None }],
+            ports: vec![Port {
+                name: "http".into(),
+                port: 8080,
+                protocol: Protocol::Tcp,
+                publish: None,
+            }],
             ..Service::default()
         };
         let job = Service { tasks: [(0, member(9, true))].into(), ..Service::default() };
@@ -214,7 +234,12 @@ mod tests {
         starting.tasks.retain(|_, task| !task.ready);
         catalog.services.insert("starting".parse().unwrap(), starting);
         let ask = |client, meaning| {
-            answer_alias(&catalog, (Ipv4Addr::new(10, 88, 0, client), "default"), meaning, RecordType::A)
+            answer_alias(
+                &catalog,
+                (Ipv4Addr::new(10, 88, 0, client), "default"),
+                meaning,
+                RecordType::A,
+            )
         };
         for (client, meaning, wanted) in [
             (9, "shop", "10.89.0.2"),

@@ -1,4 +1,13 @@
-//! Forwards DNS queries for non-cluster names to the node's upstream resolvers, and caches the responses.
+//! Forwards DNS queries for non-cluster names to the node's upstream resolvers, and caches the
+//! responses.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
@@ -9,13 +18,6 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::system_conf::read_system_conf;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::fs;
-use std::io;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -23,14 +25,14 @@ use tokio::time::timeout;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Timeout for one upstream resolver. Clients typically give up after five seconds.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for an upstream resolver whose previous query timed out. It is still tried, because it may answer
-/// other queries.
+/// Timeout for an upstream resolver whose previous query timed out. It is still tried, because it
+/// may answer other queries.
 const UNRESPONSIVE_UPSTREAM_TIMEOUT: Duration = Duration::from_millis(300);
 /// Number of DNS responses cached per upstream resolver.
 const CACHE_SIZE: u64 = 4096;
 
-/// Maximum number of concurrent forwarded queries per container. Further queries are refused, so one
-/// container can't starve the others.
+/// Maximum number of concurrent forwarded queries per container. Further queries are refused, so
+/// one container can't starve the others.
 const MAX_QUERIES_PER_CLIENT: usize = 100;
 
 /// Forwards DNS queries to the node's upstream resolvers.
@@ -44,8 +46,8 @@ pub(super) struct Forwarder {
 /// The upstream resolvers from one version of `/etc/resolv.conf`.
 #[derive(Clone)]
 struct Upstreams {
-    /// The resolvers in file order. Order matters: on some networks, the first one resolves names that the
-    /// others don't.
+    /// The resolvers in file order. Order matters: on some networks, the first one resolves names
+    /// that the others don't.
     resolvers: Arc<[Upstream]>,
     /// Whether the node has search domains for single-label names.
     has_search_domains: bool,
@@ -61,23 +63,29 @@ struct Upstream {
 }
 
 impl Forwarder {
-    /// Forwards a container's query, or returns `REFUSED` if the container has too many queries in flight.
+    /// Forwards a container's query, or returns `REFUSED` if the container has too many queries in
+    /// flight.
     pub(super) async fn forward(
         &self,
         client: IpAddr,
         name: Name,
         kind: RecordType,
     ) -> (ResponseCode, Vec<Record>) {
-        let Some(_guard) = self.try_acquire(client) else { return (ResponseCode::Refused, Vec::new()) };
+        let Some(_guard) = self.try_acquire(client) else {
+            return (ResponseCode::Refused, Vec::new());
+        };
         self.look_up(name, kind).await
     }
 
-    /// Acquires a query permit for a client. Returns `None` if the client has too many queries in flight.
+    /// Acquires a query permit for a client. Returns `None` if the client has too many queries in
+    /// flight.
     fn try_acquire(&self, client: IpAddr) -> Option<OwnedSemaphorePermit> {
         let mut asking = self.client_limits.lock();
         // Drop the entries of clients with no queries in flight.
         asking.retain(|_, turns| Arc::strong_count(turns) > 1);
-        let turns = asking.entry(client).or_insert_with(|| Arc::new(Semaphore::new(MAX_QUERIES_PER_CLIENT)));
+        let turns = asking
+            .entry(client)
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_QUERIES_PER_CLIENT)));
         turns.clone().try_acquire_owned().ok()
     }
 
@@ -151,8 +159,10 @@ impl Upstreams {
             let domain = config.domain().cloned();
             let search = config.search().to_vec();
             let config = ResolverConfig::from_parts(domain, search, vec![server.clone()]);
-            let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
-            let resolver = builder.with_options(options.clone()).build().map_err(io::Error::other)?;
+            let builder =
+                TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+            let resolver =
+                builder.with_options(options.clone()).build().map_err(io::Error::other)?;
             io::Result::Ok(Upstream { resolver, timed_out: AtomicBool::new(false) })
         };
         let resolvers = config.name_servers().iter().map(one).collect::<io::Result<_>>()?;
@@ -163,7 +173,8 @@ impl Upstreams {
     async fn look_up(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
         let mut failure = NetError::from("no upstream resolver is configured");
         let is_silent = |one: &&Upstream| one.timed_out.load(Ordering::Relaxed);
-        let limit = |one| if is_silent(&one) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT };
+        let limit =
+            |one| if is_silent(&one) { UNRESPONSIVE_UPSTREAM_TIMEOUT } else { UPSTREAM_TIMEOUT };
         let first = self.resolvers.iter().map(|one| (one, limit(one)));
         // If no other resolver responds, retry the unresponsive ones with the full timeout.
         let again = self.resolvers.iter().filter(is_silent).map(|one| (one, UPSTREAM_TIMEOUT));
@@ -185,9 +196,11 @@ impl Upstreams {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::Ipv4Addr;
+
     use tokio::net::UdpSocket;
+
+    use super::*;
 
     /// How a fake resolver responds to every query.
     #[derive(Clone, Copy)]

@@ -1,18 +1,19 @@
-//! This node's cache of endpoint locations. Decides which node each address is routed to, and which addresses
-//! to subscribe to.
+//! This node's cache of endpoint locations. Decides which node each address is routed to, and which
+//! addresses to subscribe to.
 //!
-//! The leader's assignment locates the tasks migrating to or from this node, and a few nodes. A scheduler
-//! reports the location of every other subscribed address. Both carry a Raft log index, and the higher index
-//! wins.
+//! The leader's assignment locates the tasks migrating to or from this node, and a few nodes. A
+//! scheduler reports the location of every other subscribed address. Both carry a Raft log index,
+//! and the higher index wins.
 
-use dray_model::assignment::Assignment;
-use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-/// The node stops tracking the location of a remote IP address after nothing has been sent to it for this
-/// long.
+use dray_model::assignment::Assignment;
+use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
+
+/// The node stops tracking the location of a remote IP address after nothing has been sent to it
+/// for this long.
 const ENDPOINT_IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The location of an overlay IP address.
@@ -26,8 +27,8 @@ pub(super) enum Location {
     Remote(Ipv4Addr),
 }
 
-/// Where a scheduler reported an overlay IP address to be: the hosting node's underlay address, as of a Raft
-/// log index.
+/// Where a scheduler reported an overlay IP address to be: the hosting node's underlay address, as
+/// of a Raft log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ReportedLocation {
     node: Ipv4Addr,
@@ -39,12 +40,12 @@ struct ReportedLocation {
 pub(super) struct EndpointMap {
     /// This node's underlay address.
     here: Ipv4Addr,
-    /// The hosting node of each overlay IP address that this node's current assignment (desired state)
-    /// mentions.
+    /// The hosting node of each overlay IP address that this node's current assignment (desired
+    /// state) mentions.
     assigned: BTreeMap<Ipv4Addr, Ipv4Addr>,
     generation: u64,
-    /// The overlay IP addresses whose locations this node subscribes to, with `None` until a scheduler has
-    /// reported the hosting node.
+    /// The overlay IP addresses whose locations this node subscribes to, with `None` until a
+    /// scheduler has reported the hosting node.
     followed: BTreeMap<Ipv4Addr, Option<ReportedLocation>>,
     /// Addresses to subscribe to or unsubscribe from that have not been sent to a scheduler yet.
     unsent: EndpointSubscription,
@@ -55,11 +56,17 @@ impl EndpointMap {
     pub(super) fn new(here: Ipv4Addr, directed: BTreeMap<Ipv4Addr, Ipv4Addr>) -> EndpointMap {
         let reported = |(address, node)| (address, Some(ReportedLocation { node, index: 0 }));
         let followed = directed.into_iter().map(reported).collect();
-        EndpointMap { here, assigned: BTreeMap::new(), generation: 0, followed, unsent: Default::default() }
+        EndpointMap {
+            here,
+            assigned: BTreeMap::new(),
+            generation: 0,
+            followed,
+            unsent: Default::default(),
+        }
     }
 
-    /// Looks up which node hosts an overlay IP address. If both the node's assignment and a scheduler's
-    /// update locate it, the one with the higher Raft log index wins.
+    /// Looks up which node hosts an overlay IP address. If both the node's assignment and a
+    /// scheduler's update locate it, the one with the higher Raft log index wins.
     pub(super) fn find(&self, address: Ipv4Addr) -> Location {
         let reported = self.followed.get(&address).copied().flatten();
         let node = match (self.assigned.get(&address), reported) {
@@ -71,11 +78,14 @@ impl EndpointMap {
         if node == self.here { Location::Local } else { Location::Remote(node) }
     }
 
-    /// Returns all subscribed addresses, to send on a new scheduler connection, and clears the unsent
-    /// subscription changes.
+    /// Returns all subscribed addresses, to send on a new scheduler connection, and clears the
+    /// unsent subscription changes.
     pub(super) fn full_subscription(&mut self) -> EndpointSubscription {
         self.unsent = EndpointSubscription::default();
-        EndpointSubscription { subscribe: self.followed.keys().copied().collect(), ..Default::default() }
+        EndpointSubscription {
+            subscribe: self.followed.keys().copied().collect(),
+            ..Default::default()
+        }
     }
 
     /// Takes the subscription changes that have not been sent yet.
@@ -99,12 +109,13 @@ impl EndpointMap {
         }
     }
 
-    /// Applies the endpoint locations in the node's new assignment (desired state). Returns the addresses
-    /// that it adds, relocates or drops.
+    /// Applies the endpoint locations in the node's new assignment (desired state). Returns the
+    /// addresses that it adds, relocates or drops.
     ///
-    /// An address dropped from the assignment is subscribed to, because its migration is over and local tasks
-    /// may still be talking to it. It keeps its last location until a scheduler reports a newer one. A
-    /// formerly local address becomes unknown: the task may have migrated without this node seeing where to.
+    /// An address dropped from the assignment is subscribed to, because its migration is over and
+    /// local tasks may still be talking to it. It keeps its last location until a scheduler reports
+    /// a newer one. A formerly local address becomes unknown: the task may have migrated without
+    /// this node seeing where to.
     pub(super) fn assign(&mut self, assignment: &Assignment) -> BTreeSet<Ipv4Addr> {
         let nodes = assignment.peers.values().map(|peer| (peer.overlay_ip, peer.underlay_ip));
         let tasks = assignment.tasks.values().map(|task| (task.ip, self.here));
@@ -116,9 +127,14 @@ impl EndpointMap {
             if self.assigned.contains_key(address) {
                 continue;
             }
-            let later =
-                self.followed.get(address).copied().flatten().filter(|reported| reported.index > index);
-            let reported = later.or((*node != self.here).then_some(ReportedLocation { node: *node, index }));
+            let later = self
+                .followed
+                .get(address)
+                .copied()
+                .flatten()
+                .filter(|reported| reported.index > index);
+            let reported =
+                later.or((*node != self.here).then_some(ReportedLocation { node: *node, index }));
             let is_followed = self.followed.insert(*address, reported).is_some();
             if !is_followed || reported.is_none() {
                 self.unsent.subscribe.insert(*address);
@@ -126,23 +142,30 @@ impl EndpointMap {
         }
         let is_new = |(address, node): &(&Ipv4Addr, &Ipv4Addr)| before.get(*address) != Some(*node);
         let gone = before.keys().filter(|address| !self.assigned.contains_key(*address));
-        self.assigned.iter().filter(is_new).map(|(address, _)| address).chain(gone).copied().collect()
+        self.assigned
+            .iter()
+            .filter(is_new)
+            .map(|(address, _)| address)
+            .chain(gone)
+            .copied()
+            .collect()
     }
 
-    /// Resets the Raft log indexes of the cached endpoint locations, so that any scheduler's update replaces
-    /// them.
+    /// Resets the Raft log indexes of the cached endpoint locations, so that any scheduler's update
+    /// replaces them.
     pub(super) fn forget_indexes(&mut self) {
         for reported in self.followed.values_mut().flatten() {
             reported.index = 0;
         }
     }
 
-    /// Applies a scheduler's update of endpoint locations. Addresses that are unused or on this node are
-    /// unsubscribed, and the next lookup subscribes again.
+    /// Applies a scheduler's update of endpoint locations. Addresses that are unused or on this
+    /// node are unsubscribed, and the next lookup subscribes again.
     pub(super) fn apply_update(&mut self, update: &EndpointUpdate) {
         for (address, node) in &update.nodes {
             let Some(reported) = self.followed.get_mut(address) else { continue };
-            // Ignore an update from a scheduler that lags behind the previous one. It will catch up.
+            // Ignore an update from a scheduler that lags behind the previous one. It will catch
+            // up.
             if reported.is_some_and(|reported| reported.index > update.index) {
                 continue;
             }
@@ -153,11 +176,15 @@ impl EndpointMap {
         }
     }
 
-    /// Unsubscribes from addresses idle for [`ENDPOINT_IDLE_TIMEOUT`] and returns them. `idle` has the time since each
-    /// address was last used.
-    pub(super) fn unsubscribe_idle(&mut self, idle: &BTreeMap<Ipv4Addr, Duration>) -> BTreeSet<Ipv4Addr> {
-        let is_idle =
-            |address: &Ipv4Addr| idle.get(address).is_none_or(|idle| *idle >= ENDPOINT_IDLE_TIMEOUT);
+    /// Unsubscribes from addresses idle for [`ENDPOINT_IDLE_TIMEOUT`] and returns them. `idle` has
+    /// the time since each address was last used.
+    pub(super) fn unsubscribe_idle(
+        &mut self,
+        idle: &BTreeMap<Ipv4Addr, Duration>,
+    ) -> BTreeSet<Ipv4Addr> {
+        let is_idle = |address: &Ipv4Addr| {
+            idle.get(address).is_none_or(|idle| *idle >= ENDPOINT_IDLE_TIMEOUT)
+        };
         let known = self.followed.iter().filter(|(_, reported)| reported.is_some());
         let left: BTreeSet<_> = known.map(|(address, _)| *address).filter(is_idle).collect();
         for address in left.iter() {
@@ -203,7 +230,10 @@ mod tests {
         let mut map = map(&[]);
         assert_eq!(map.find(TASK), Location::Unknown);
         map.subscribe(TASK);
-        assert_eq!((map.take_changes(), map.take_changes()), (follow(), EndpointSubscription::default()));
+        assert_eq!(
+            (map.take_changes(), map.take_changes()),
+            (follow(), EndpointSubscription::default())
+        );
         map.subscribe(TASK);
         assert_eq!(map.take_changes(), EndpointSubscription::default(), "already subscribed");
         for node in [NODE_2, NODE_3] {
@@ -263,8 +293,9 @@ mod tests {
         assert_eq!((map.find(TASK), map.take_changes()), (Location::Remote(NODE_2), follow()));
     }
 
-    /// When a task migrates away, this node forwards its last packets and adds a kernel entry for its new
-    /// node. Without a subscription, that entry would go stale at the task's next migration.
+    /// When a task migrates away, this node forwards its last packets and adds a kernel entry for
+    /// its new node. Without a subscription, that entry would go stale at the task's next
+    /// migration.
     #[test]
     fn subscribes_to_departed_task_after_missed_migration() {
         for known in [&[][..], &[(TASK, NODE_3)]] {

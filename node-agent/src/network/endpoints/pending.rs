@@ -1,19 +1,20 @@
 //! Address lookups that are waiting for a scheduler to report the endpoint's location.
 
-use dray_network::EndpointMiss;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
+
+use dray_network::EndpointMiss;
 use tokio::time::Instant;
 
 /// How long an address lookup stays pending. ARP gives up after three seconds.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum total size of the packets that are waiting for an address lookup, in bytes. Further packets are
-/// dropped, and their senders retransmit them.
+/// Maximum total size of the packets that are waiting for an address lookup, in bytes. Further
+/// packets are dropped, and their senders retransmit them.
 const MAX_PENDING_BYTES: usize = 4 << 20;
 
-/// The kernel's lookups that are waiting for a scheduler to report which node hosts an IP address, grouped by
-/// that address.
+/// The kernel's lookups that are waiting for a scheduler to report which node hosts an IP address,
+/// grouped by that address.
 #[derive(Debug, Default)]
 pub(super) struct PendingLookups {
     addresses: BTreeMap<Ipv4Addr, PendingAddress>,

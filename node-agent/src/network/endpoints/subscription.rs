@@ -1,24 +1,26 @@
 //! The subscription stream on which a scheduler sends endpoint locations and catalog updates.
 //!
-//! Any scheduler can serve the stream. A node picks the first one by hashing its own name, which spreads the
-//! load, and fails over to the next. Schedulers reject subscriptions while they know no leader; once all have
-//! failed, the node accepts stale data.
+//! Any scheduler can serve the stream. A node picks the first one by hashing its own name, which
+//! spreads the load, and fails over to the next. Schedulers reject subscriptions while they know no
+//! leader; once all have failed, the node accepts stale data.
 
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
+use std::net::SocketAddr;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, anyhow};
 use dray_model::LogPosition;
 use dray_model::endpoints::{EndpointSubscription, EndpointUpdate};
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::endpoint_service_client::EndpointServiceClient;
 use dray_proto::internal::{EndpointSubscriptionRequest, EndpointUpdateResponse};
-use std::net::SocketAddr;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Streaming;
+
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
 
 /// Timeout for a scheduler to accept the subscription to endpoint locations.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,8 +40,8 @@ pub(super) enum SubscriptionEvent {
     Ended(String),
 }
 
-/// Handle for changing which IP addresses' locations the node subscribes to. Dropping it closes the stream
-/// and triggers failover to the next scheduler.
+/// Handle for changing which IP addresses' locations the node subscribes to. Dropping it closes the
+/// stream and triggers failover to the next scheduler.
 #[derive(Debug)]
 pub(super) struct SubscriptionHandle {
     requests: mpsc::Sender<EndpointSubscriptionRequest>,
@@ -47,8 +49,8 @@ pub(super) struct SubscriptionHandle {
 }
 
 impl SubscriptionHandle {
-    /// Sends the addresses to subscribe to and unsubscribe from. Errors are ignored, because the next
-    /// scheduler gets the full set.
+    /// Sends the addresses to subscribe to and unsubscribe from. Errors are ignored, because the
+    /// next scheduler gets the full set.
     pub(super) async fn send(&self, request: EndpointSubscription) {
         if request != EndpointSubscription::default() {
             let _ = self.requests.send(request.into()).await;
@@ -56,17 +58,21 @@ impl SubscriptionHandle {
     }
 }
 
-/// Keeps a subscription to endpoint locations open for the lifetime of the agent, failing over between
-/// schedulers.
-pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc::Sender<SubscriptionEvent>) {
+/// Keeps a subscription to endpoint locations open for the lifetime of the agent, failing over
+/// between schedulers.
+pub(super) async fn run_stream(
+    machine: Machine,
+    node: NodeHandle,
+    events: mpsc::Sender<SubscriptionEvent>,
+) {
     // Spreads the nodes over the schedulers.
     let mut next: usize = machine.config.name.as_str().bytes().map(usize::from).sum();
     let mut failures = 0_usize;
     let mut pause = BACKOFF_RANGE[0];
     let mut seen = None;
     loop {
-        // Once another leader has admitted this node, its log is authoritative, even if it lacks entries seen
-        // on an earlier stream.
+        // Once another leader has admitted this node, its log is authoritative, even if it lacks
+        // entries seen on an earlier stream.
         let assigned = node.assignment().position;
         let is_current = |reported: &LogPosition| {
             assigned.is_some_and(|assigned| assigned.leadership == reported.leadership)
@@ -77,15 +83,20 @@ pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc:
         // Accept stale data only after every scheduler has failed to provide current data.
         let accept_old = failures >= schedulers.len();
         let ended = subscribe(&machine, scheduler, accept_old, &mut seen, &events).await;
-        let reason =
-            ended.as_ref().map_or_else(|error| format!("{error:#}"), |()| "the stream has ended".into());
+        let reason = ended
+            .as_ref()
+            .map_or_else(|error| format!("{error:#}"), |()| "the stream has ended".into());
         // The receiver outlives this future.
         let _ = events.send(SubscriptionEvent::Ended(format!("{scheduler}: {reason}"))).await;
 
         match ended {
             Ok(()) => (failures, pause) = (0, BACKOFF_RANGE[0]),
             Err(error) => {
-                tracing::debug!(%scheduler, accept_old, "endpoint subscription failed; trying the next scheduler: {error:#}");
+                tracing::debug!(
+                    %scheduler,
+                    accept_old,
+                    "endpoint subscription failed; trying the next scheduler: {error:#}"
+                );
                 failures += 1;
             }
         }
@@ -97,8 +108,9 @@ pub(super) async fn run_stream(machine: Machine, node: NodeHandle, events: mpsc:
     }
 }
 
-/// Subscribes to endpoint locations on a scheduler and forwards its updates to `events`. Fails if no update
-/// arrived. A scheduler whose Raft log lacks the position `seen` rejects the subscription.
+/// Subscribes to endpoint locations on a scheduler and forwards its updates to `events`. Fails if
+/// no update arrived. A scheduler whose Raft log lacks the position `seen` rejects the
+/// subscription.
 async fn subscribe(
     machine: &Machine,
     scheduler: SocketAddr,
@@ -106,9 +118,11 @@ async fn subscribe(
     seen: &mut Option<LogPosition>,
     events: &mpsc::Sender<SubscriptionEvent>,
 ) -> Result<()> {
-    let channel = machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
+    let channel =
+        machine.credentials.channel_to(&scheduler.to_string(), ExpectedPeer::AnyScheduler)?;
     let (requests, wished) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
-    let first = EndpointSubscription { seen: *seen, allow_stale, catalog: true, ..Default::default() };
+    let first =
+        EndpointSubscription { seen: *seen, allow_stale, catalog: true, ..Default::default() };
     requests.send(first.into()).await?;
     let mut client = EndpointServiceClient::new(channel);
     let reported = timeout(SUBSCRIBE_TIMEOUT, client.watch(ReceiverStream::new(wished))).await;

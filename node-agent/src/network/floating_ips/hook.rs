@@ -1,29 +1,33 @@
-//! Runs the operator's `floating_ip_hook`, which makes a cloud's API or a BGP daemon follow the node's floating IPs.
+//! Runs the operator's `floating_ip_hook`, which makes a cloud's API or a BGP daemon follow the
+//! node's floating IPs.
 
-use super::{CHECK_INTERVAL, FloatingIps, REPAIR_INTERVAL};
-use crate::files::{read_json, write_json};
-use anyhow::{Context as _, Result, ensure};
-use dray_model::ids::InstanceId;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use dray_model::ids::InstanceId;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::{CHECK_INTERVAL, FloatingIps, REPAIR_INTERVAL};
+use crate::files::{read_json, write_json};
+
 const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an address stays acquired after its task has left. The node forwards meanwhile, so that a route isn't
-/// withdrawn before the next node has announced its own.
+/// How long an address stays acquired after its task has left. The node forwards meanwhile, so that
+/// a route isn't withdrawn before the next node has announced its own.
 const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
-/// Runs for the lifetime of the agent. A restarted agent acquires its addresses again, and releases those that its
-/// predecessor has left.
+/// Runs for the lifetime of the agent. A restarted agent acquires its addresses again, and releases
+/// those that its predecessor has left.
 pub(super) async fn run(ips: FloatingIps) {
     let Some(program) = &ips.machine.config.floating_ip_hook else { return };
     let path = ips.machine.config.run_dir.join("floating-ips.json");
     let left: BTreeMap<Ipv4Addr, InstanceId> = read_json(&path).ok().flatten().unwrap_or_default();
-    let mut hook = Hook { ips: &ips, program, path: &path, seen: BTreeMap::new(), repeats: BTreeMap::new() };
+    let mut hook =
+        Hook { ips: &ips, program, path: &path, seen: BTreeMap::new(), repeats: BTreeMap::new() };
     hook.seen.extend(left.into_iter().map(|(address, id)| (address, (id, Instant::now()))));
     let mut assignment = ips.node.watch_assignment();
     loop {
@@ -42,7 +46,8 @@ struct Hook<'a> {
     path: &'a Path,
     /// The addresses that are yet to be released, and when each was last this node's.
     seen: BTreeMap<Ipv4Addr, (InstanceId, Instant)>,
-    /// When `acquire` runs a second time, in case a slow call on the previous node has overridden the first.
+    /// When `acquire` runs a second time, in case a slow call on the previous node has overridden
+    /// the first.
     repeats: BTreeMap<Ipv4Addr, Instant>,
 }
 
@@ -60,8 +65,12 @@ impl Hook<'_> {
             // An earlier call may have taken long.
             let is_held = self.held().get(&address) == Some(&id);
             let is_first = !self.ips.acquired.borrow().contains_key(&address);
-            if is_held && (is_first || self.repeats.get(&address).is_some_and(|due| *due <= Instant::now())) {
-                let called = async { self.save().and(self.call("acquire", address, &id).await) }.await;
+            if is_held
+                && (is_first
+                    || self.repeats.get(&address).is_some_and(|due| *due <= Instant::now()))
+            {
+                let called =
+                    async { self.save().and(self.call("acquire", address, &id).await) }.await;
                 if called.is_ok() {
                     self.ips.acquired.send_modify(|acquired| drop(acquired.insert(address, id)));
                     self.repeats.remove(&address);
@@ -70,8 +79,10 @@ impl Hook<'_> {
                 result = called.and(result);
             } else if !is_held && at.elapsed() >= RELEASE_DELAY {
                 let called = self.call("release", address, &id).await;
-                result =
-                    called.map(|()| drop(self.seen.remove(&address))).and_then(|()| self.save()).and(result);
+                result = called
+                    .map(|()| drop(self.seen.remove(&address)))
+                    .and_then(|()| self.save())
+                    .and(result);
             }
         }
         result
@@ -94,9 +105,12 @@ impl Hook<'_> {
         let what = format!("`{} {verb} {address}`", self.program.display());
         let mut command = Command::new(self.program);
         command.args([verb, &address.to_string()]).stdin(Stdio::null()).kill_on_drop(true);
-        command.env("DRAY_NODE", self.ips.machine.config.name.as_str()).env("DRAY_TASK", id.task.to_string());
-        let output =
-            timeout(HOOK_TIMEOUT, command.output()).await.with_context(|| format!("{what} timed out"))?;
+        command
+            .env("DRAY_NODE", self.ips.machine.config.name.as_str())
+            .env("DRAY_TASK", id.task.to_string());
+        let output = timeout(HOOK_TIMEOUT, command.output())
+            .await
+            .with_context(|| format!("{what} timed out"))?;
         let output = output.with_context(|| format!("failed to run {what}"))?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(

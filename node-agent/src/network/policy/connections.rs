@@ -1,23 +1,25 @@
-//! Applies cluster changes inside running containers' network namespaces: closes connections to departed
-//! tasks and adjusts the MTU.
+//! Applies cluster changes inside running containers' network namespaces: closes connections to
+//! departed tasks and adjusts the MTU.
 
-use crate::handle::NodeHandle;
-use crate::machine::Machine;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
 use anyhow::Result;
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::Catalog;
 use dray_network::{NetNs, Transport, connected_peers};
 use dray_runtime::ProcessHandle;
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
-use std::sync::Arc;
 use tokio::sync::watch;
+
+use crate::handle::NodeHandle;
+use crate::machine::Machine;
 
 /// A set of task IP addresses.
 type Addresses = BTreeSet<Ipv4Addr>;
 
-/// Remembers the task IPs in the last version of the workload catalog, in order to detect tasks that have
-/// disappeared.
+/// Remembers the task IPs in the last version of the workload catalog, in order to detect tasks
+/// that have disappeared.
 #[derive(Debug, Default)]
 struct KnownTasks {
     /// The IPs of tasks that may have had a container, and the IPs of all tasks.
@@ -35,8 +37,8 @@ struct DepartedTasks {
 }
 
 impl KnownTasks {
-    /// Returns the tasks that have disappeared since the previous version of the workload catalog. Ignores an
-    /// older version from a lagging scheduler.
+    /// Returns the tasks that have disappeared since the previous version of the workload catalog.
+    /// Ignores an older version from a lagging scheduler.
     fn gone(&mut self, catalog: &Catalog) -> DepartedTasks {
         if catalog.index < self.index {
             return DepartedTasks::default();
@@ -53,11 +55,12 @@ impl KnownTasks {
     }
 }
 
-/// Closes local containers' connections to departed tasks, which would otherwise hang because no peer is left
-/// to reset them. UDP sockets are closed only if the task was removed, because datagrams reach a task that
-/// comes back.
+/// Closes local containers' connections to departed tasks, which would otherwise hang because no
+/// peer is left to reset them. UDP sockets are closed only if the task was removed, because
+/// datagrams reach a task that comes back.
 ///
-/// Runs for the lifetime of the agent, beside the firewall's loop: a starting container waits for that.
+/// Runs for the lifetime of the agent, beside the firewall's loop: a starting container waits for
+/// that.
 pub(super) async fn close_departed(
     machine: Machine,
     node: NodeHandle,
@@ -100,7 +103,11 @@ fn close_connections(machine: &Machine, task: &TaskAssignment, gone: &DepartedTa
 }
 
 /// Sets the MTU of this node's containers to `mtu`, the largest that all nodes support.
-pub(super) async fn set_mtu(machine: &Machine, assignment: Arc<Assignment>, mtu: u32) -> Result<()> {
+pub(super) async fn set_mtu(
+    machine: &Machine,
+    assignment: Arc<Assignment>,
+    mtu: u32,
+) -> Result<()> {
     let namespaces = machine.blocking(move |machine| Ok(namespaces(machine, &assignment))).await?;
     Ok(machine.network()?.set_overlay_mtu(mtu, &namespaces).await?)
 }
@@ -119,8 +126,9 @@ fn namespace(machine: &Machine, task: &TaskAssignment) -> Option<(i32, NetNs)> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::catalog::{Service, ServiceTask};
+
+    use super::*;
 
     #[test]
     fn detects_departed_tasks() {
@@ -139,15 +147,24 @@ mod tests {
                 )
             });
             let service = Service { tasks: tasks.collect(), ..Service::default() };
-            Catalog { services: [("shop".parse().unwrap(), service)].into(), index, ..Catalog::default() }
+            Catalog {
+                services: [("shop".parse().unwrap(), service)].into(),
+                index,
+                ..Catalog::default()
+            }
         };
         let gone = |empty: &[u8], removed: &[u8]| {
-            let [empty, removed] = [empty, removed].map(|which| which.iter().copied().map(ip).collect());
+            let [empty, removed] =
+                [empty, removed].map(|which| which.iter().copied().map(ip).collect());
             DepartedTasks { empty, removed }
         };
         let mut tasks = KnownTasks::default();
         assert_eq!(tasks.gone(&catalog(5, &[(1, false), (2, false), (3, true)])), gone(&[], &[]));
-        assert_eq!(tasks.gone(&catalog(4, &[(3, false)])), gone(&[], &[]), "an older catalog is ignored");
+        assert_eq!(
+            tasks.gone(&catalog(4, &[(3, false)])),
+            gone(&[], &[]),
+            "an older catalog is ignored"
+        );
         assert_eq!(tasks.gone(&catalog(6, &[(1, true), (3, false)])), gone(&[1, 2], &[2]));
         assert_eq!(
             tasks.gone(&catalog(7, &[(1, true), (3, false)])),

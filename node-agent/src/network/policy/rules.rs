@@ -1,5 +1,9 @@
-//! Computes the firewall rules, service table, MTU and WireGuard peers from the node's assignment (desired
-//! state) and the workload catalog. Does no I/O.
+//! Computes the firewall rules, service table, MTU and WireGuard peers from the node's assignment
+//! (desired state) and the workload catalog. Does no I/O.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use dray_model::assignment::{Assignment, TaskAssignment};
 use dray_model::catalog::{self, Catalog};
@@ -7,9 +11,6 @@ use dray_model::migration::Side;
 use dray_model::peer::Peer;
 use dray_model::spec::{Egress, Port, Protocol, SessionAffinity};
 use dray_network::{FirewallRules, FloatingIpRules, MTU_MIN, PublishedPort, Service, Transport};
-use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
 /// What the node's admin has decided.
 #[derive(Default)]
@@ -29,33 +30,43 @@ pub(super) fn services(catalog: &Catalog) -> BTreeMap<Ipv4Addr, Service> {
     catalog.services.values().filter_map(service).collect()
 }
 
-/// The cluster-wide overlay MTU in bytes: the smallest that any node supports. `None` if not known yet.
+/// The cluster-wide overlay MTU in bytes: the smallest that any node supports. `None` if not known
+/// yet.
 pub(super) fn mtu(catalog: &Catalog) -> Option<u32> {
     catalog.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu >= MTU_MIN).min()
 }
 
 /// The WireGuard public keys of the other nodes that use encryption, by underlay address.
 pub(super) fn keys(catalog: &Catalog, own: Ipv4Addr) -> BTreeMap<Ipv4Addr, String> {
-    let others =
-        catalog.nodes.iter().filter(|(underlay, node)| **underlay != own && is_key(&node.public_key));
+    let others = catalog
+        .nodes
+        .iter()
+        .filter(|(underlay, node)| **underlay != own && is_key(&node.public_key));
     others.map(|(underlay, node)| (*underlay, node.public_key.clone())).collect()
 }
 
-/// Whether `text` is a valid WireGuard key: 32 bytes in base64. One invalid key would make `wg` reject all
-/// the others.
+/// Whether `text` is a valid WireGuard key: 32 bytes in base64. One invalid key would make `wg`
+/// reject all the others.
 fn is_key(text: &str) -> bool {
     let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || b"+/".contains(&byte);
     // The last two bits of the last digit must be zero.
-    let digits =
-        text.strip_suffix('=').filter(|digits| digits.ends_with(|last| "AEIMQUYcgkosw048".contains(last)));
+    let digits = text
+        .strip_suffix('=')
+        .filter(|digits| digits.ends_with(|last| "AEIMQUYcgkosw048".contains(last)));
     digits.is_some_and(|digits| digits.len() == 43 && digits.bytes().all(is_digit))
 }
 
 /// Computes the node's firewall rules.
-pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, host: &HostPolicy) -> FirewallRules {
+pub(super) fn rules(
+    assignment: &Assignment,
+    catalog: &Catalog,
+    host: &HostPolicy,
+) -> FirewallRules {
     let tasks: Vec<&TaskAssignment> = assignment.owned_and_incoming().collect();
-    let sealed = tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
-    // Treat migrating tasks as remote, so that a new connection works on whichever node the task ends up.
+    let sealed =
+        tasks.iter().filter(|task| task.network.egress == Egress::None).map(|task| task.ip);
+    // Treat migrating tasks as remote, so that a new connection works on whichever node the task
+    // ends up.
     let moving: BTreeSet<Ipv4Addr> =
         assignment.migrations.values().map(|migration| migration.task.ip).collect();
     let local_tasks: BTreeSet<Ipv4Addr> =
@@ -66,8 +77,10 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, host: &HostPolic
         .flat_map(|service| published(service, &local_tasks))
         .filter(|(port, _)| !host.reserved_ports.contains(port))
         .collect();
-    // Only the backends of published ports have external clients. Without the others, fewer changes reload the firewall.
-    let backends: BTreeSet<Ipv4Addr> = published.values().flat_map(|port| &port.ready).copied().collect();
+    // Only the backends of published ports have external clients. Without the others, fewer changes
+    // reload the firewall.
+    let backends: BTreeSet<Ipv4Addr> =
+        published.values().flat_map(|port| &port.ready).copied().collect();
     FirewallRules {
         published,
         local_tasks: &local_tasks & &backends,
@@ -82,9 +95,11 @@ pub(super) fn rules(assignment: &Assignment, catalog: &Catalog, host: &HostPolic
     }
 }
 
-/// Returns the addresses of the tasks that have just migrated away. Their instances here are frozen and isolated.
+/// Returns the addresses of the tasks that have just migrated away. Their instances here are frozen
+/// and isolated.
 pub(super) fn migrated_away(assignment: &Assignment) -> impl Iterator<Item = Ipv4Addr> {
-    let outgoing = assignment.migrations.values().filter(|migration| migration.side == Side::Source);
+    let outgoing =
+        assignment.migrations.values().filter(|migration| migration.side == Side::Source);
     outgoing
         .filter(|migration| !assignment.tasks.contains_key(&migration.task.task))
         .map(|migration| migration.task.ip)
@@ -107,8 +122,9 @@ fn floating(local: &[&TaskAssignment], catalog: &Catalog) -> BTreeMap<Ipv4Addr, 
         task,
         ports: ports.into_iter().map(|port| (transport(port), port.port)).collect(),
     };
-    let known =
-        catalog.floating_ips().map(|(address, task, ports)| (address, rules(task, ports.iter().collect())));
+    let known = catalog
+        .floating_ips()
+        .map(|(address, task, ports)| (address, rules(task, ports.iter().collect())));
     let local = local.iter().filter_map(|task| {
         Some((task.floating_ip?.address, rules(task.ip, task.template.ports().collect())))
     });
@@ -141,12 +157,16 @@ fn ingress_restricted(
 fn addresses_by_namespace(catalog: &Catalog) -> BTreeMap<&str, Vec<Ipv4Addr>> {
     let mut addresses: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (name, service) in &catalog.services {
-        addresses.entry(name.namespace()).or_default().extend(service.tasks.values().map(|task| task.ip));
+        addresses
+            .entry(name.namespace())
+            .or_default()
+            .extend(service.tasks.values().map(|task| task.ip));
     }
     addresses
 }
 
-/// Traffic from a published port has a node's source address, unless the task runs on the node that was dialed.
+/// Traffic from a published port has a node's source address, unless the task runs on the node that
+/// was dialed.
 fn allowed_sources(
     task: &TaskAssignment,
     peers: &BTreeSet<Peer>,
@@ -171,8 +191,8 @@ fn allowed_sources(
     admitted
 }
 
-/// The backends of a service's published ports. Local tasks are preferred, because they see the client's real
-/// address. With session affinity, all nodes use the same set of backends.
+/// The backends of a service's published ports. Local tasks are preferred, because they see the
+/// client's real address. With session affinity, all nodes use the same set of backends.
 fn published(
     service: &catalog::Service,
     here: &BTreeSet<Ipv4Addr>,
@@ -210,8 +230,10 @@ mod tests {
             publish: Some(number),
         };
         let service = catalog::Service { ports: vec![port(22), port(8080)], ..Default::default() };
-        let catalog = Catalog { services: [("web".parse().unwrap(), service)].into(), ..Default::default() };
-        let host = HostPolicy { reserved_ports: [(Transport::Tcp, 22)].into(), ..Default::default() };
+        let catalog =
+            Catalog { services: [("web".parse().unwrap(), service)].into(), ..Default::default() };
+        let host =
+            HostPolicy { reserved_ports: [(Transport::Tcp, 22)].into(), ..Default::default() };
 
         let published = rules(&Assignment::default(), &catalog, &host).published;
         assert_eq!(Vec::from_iter(published.into_keys()), [(Transport::Tcp, 8080)]);

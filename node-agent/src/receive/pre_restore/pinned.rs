@@ -1,8 +1,8 @@
 //! Keeps a copy from seeing stale files.
 //!
-//! Files arrive in the upper directory, behind the back of overlayfs, which is then made to forget what
-//! it has cached. It can't forget the paths that the copy has mounted or mapped, nor their parents. So
-//! those must not change. Their entries may.
+//! Files arrive in the upper directory, behind the back of overlayfs, which is then made to forget
+//! what it has cached. It can't forget the paths that the copy has mounted or mapped, nor their
+//! parents. So those must not change. Their entries may.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -72,7 +72,10 @@ impl<'a> PinnedPaths<'a> {
 
     pub(super) fn ensure_unchanged(&self) -> Result<()> {
         for (path, entry) in &self.paths {
-            ensure!(self.read(path)? == *entry, Error::from(Unsupported::ChangedPath(path.clone())));
+            ensure!(
+                self.read(path)? == *entry,
+                Error::from(Unsupported::ChangedPath(path.clone()))
+            );
         }
         Ok(())
     }

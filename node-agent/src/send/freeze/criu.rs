@@ -25,8 +25,11 @@ impl FreezeEngine for CriuEngine {
     const WRITES_TO_VOLUMES: bool = true;
 
     fn prepare(Freeze { source, candidate, .. }: &Freeze) -> Result<PreparedDump> {
-        let criu =
-            source.machine.criu.as_ref().context("no working CRIU on this node; run deploy/setup-host.sh")?;
+        let criu = source
+            .machine
+            .criu
+            .as_ref()
+            .context("no working CRIU on this node; run deploy/setup-host.sh")?;
         let sidecars: Vec<_> = candidate.sidecars.iter().map(|one| &one.spec).collect();
         Ok(PreparedDump::start(criu, &candidate.spec, &sidecars)?)
     }
@@ -57,7 +60,8 @@ impl FreezeEngine for CriuEngine {
             memory.loses_page = freeze.should_lose_page();
         }
 
-        let excluded = self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
+        let excluded =
+            self.memory.as_ref().map(|memory| memory.excluded(&scans)).unwrap_or_default();
         let trackers = Arc::new(Mutex::new(self.memory));
         let memory = send_memory(freeze, trackers.clone(), scans, self.postcopy_threshold_bytes);
 
@@ -66,13 +70,21 @@ impl FreezeEngine for CriuEngine {
         let DumpPhases { freeze: stop, dump, snapshot, memory_excluded } = criu.phases();
         held.criu = Some(criu);
         if !excluded.is_empty() && !memory_excluded {
-            tracing::warn!(instance = %freeze.id(), "CRIU dumped all memory again, which lengthens the freeze; check that the kernel has CONFIG_FANOTIFY_ACCESS_PERMISSIONS");
+            tracing::warn!(
+                instance = %freeze.id(),
+                "CRIU dumped all memory again, which lengthens the freeze; check that the kernel \
+                 has CONFIG_FANOTIFY_ACCESS_PERMISSIONS"
+            );
         }
 
         let dumped = DumpedProcesses {
             engine: MigrationEngine::Criu,
             engine_reason: self.reason,
-            steps: vec![("freeze", stop), ("snapshot", snapshot), ("dump", dump.saturating_sub(snapshot))],
+            steps: vec![
+                ("freeze", stop),
+                ("snapshot", snapshot),
+                ("dump", dump.saturating_sub(snapshot)),
+            ],
             image_bytes: freeze.candidate.all().map(|one| size(&one.spec.images)).sum(),
             memory,
         };

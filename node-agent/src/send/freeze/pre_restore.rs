@@ -14,7 +14,8 @@ use super::steps::{DumpedProcesses, Freeze, FreezeEngine};
 use crate::send::engine::{Engine, PreRestoreEngine};
 use crate::send::frozen::HeldProcesses;
 
-/// How many locks fit into a request to the target's shim, which takes them once the original is dead.
+/// How many locks fit into a request to the target's shim, which takes them once the original is
+/// dead.
 const HANDED_OVER_LOCKS_MAX: usize = 256;
 
 pub(super) struct Stopped {
@@ -51,11 +52,17 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         Ok(self.sender.source.scan_frozen())
     }
 
-    fn check(&self, freeze: &Freeze, stopped: &Stopped, scanned: Self::Scanned) -> Result<Described> {
+    fn check(
+        &self,
+        freeze: &Freeze,
+        stopped: &Stopped,
+        scanned: Self::Scanned,
+    ) -> Result<Described> {
         let since = Instant::now();
 
         let state = self.sender.source.describe(&scanned?, &stopped.threads)?;
-        let has_few_locks = || state.locks().values().all(|locks| locks.len() <= HANDED_OVER_LOCKS_MAX);
+        let has_few_locks =
+            || state.locks().values().all(|locks| locks.len() <= HANDED_OVER_LOCKS_MAX);
         ensure!(!freeze.stream.takes_mounts || has_few_locks(), Error::from(Unsupported::Lock));
         Ok(Described { state: Update::Frozen(state).encode()?, since })
     }
@@ -66,8 +73,10 @@ impl FreezeEngine for Box<PreRestoreEngine> {
         stopped: Stopped,
         described: Described,
     ) -> Result<(DumpedProcesses, HeldProcesses)> {
-        let steps =
-            vec![("freeze", described.since - stopped.since), ("describe", described.since.elapsed())];
+        let steps = vec![
+            ("freeze", described.since - stopped.since),
+            ("describe", described.since.elapsed()),
+        ];
 
         let sender = Arc::new(Mutex::new(self.sender));
         let held = HeldProcesses::new(sender.clone());

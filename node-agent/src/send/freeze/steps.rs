@@ -1,4 +1,5 @@
-//! The steps of a freeze on the source. Each blocks, has a tracing span, and returns what the next needs.
+//! The steps of a freeze on the source. Each blocks, has a tracing span, and returns what the next
+//! needs.
 //!
 //! ```text
 //! running   prepare      the engine starts, and the target gets ready
@@ -50,19 +51,20 @@ pub(in crate::send) struct Freeze {
 #[derive(Debug, Clone)]
 pub(in crate::send) struct FreezeAttempt {
     pub(in crate::send) ip: Ipv4Addr,
-    /// How long before the freeze to start buffering incoming packets, so that the container can accept all
-    /// pending connections.
+    /// How long before the freeze to start buffering incoming packets, so that the container can
+    /// accept all pending connections.
     pub(in crate::send) settle: Duration,
     /// Whether to thaw the container and retry the freeze if a socket has an unread UDP datagram.
     pub(in crate::send) wait_for_datagrams: bool,
-    /// Whether to retry the freeze if a socket that the task has closed still has unsent data. CRIU doesn't
-    /// see such sockets, so the data would be lost.
+    /// Whether to retry the freeze if a socket that the task has closed still has unsent data. CRIU
+    /// doesn't see such sockets, so the data would be lost.
     pub(in crate::send) wait_for_closed_sockets: bool,
     /// With a limit, the leader must learn of the freeze at once.
     pub(in crate::send) max_downtime: Option<Duration>,
     /// Set once the leader's deadline for a frozen task has started.
     pub(in crate::send) is_reported: Arc<AtomicBool>,
-    /// Whether to look for blockers once more. A pre-restore relies on pre-copy's last search, if there was one.
+    /// Whether to look for blockers once more. A pre-restore relies on pre-copy's last search, if
+    /// there was one.
     pub(in crate::send) needs_inspection: bool,
     /// Cancels the dump.
     pub(in crate::send) cancel: CancellationToken,
@@ -167,7 +169,10 @@ impl Freeze {
         progress: &watch::Sender<Stage>,
     ) -> Result<(CompletedDump, FrozenContainer), FreezeFailure> {
         let packets = self.packet_buffer().map_err(|cause| TaskState::Running.because(cause))?;
-        let stopped = match self.prepare::<E>(&packets).and_then(|prepared| Self::stop(&engine, prepared)) {
+        let stopped = match self
+            .prepare::<E>(&packets)
+            .and_then(|prepared| Self::stop(&engine, prepared))
+        {
             Ok(stopped) => stopped,
             Err(cause) => {
                 if let Err(error) = self.undo(packets) {
@@ -178,7 +183,8 @@ impl Freeze {
         };
         progress.send_replace(Stage::Stopped);
 
-        // This mostly waits for the disk and for RCU, and takes about as long as the next two steps.
+        // This mostly waits for the disk and for RCU, and takes about as long as the next two
+        // steps.
         let volumes = if E::WRITES_TO_VOLUMES { None } else { trees.begin_freezing_volumes() };
 
         let (sockets, scanned) = match self.isolate(&packets, &mut engine) {
@@ -186,7 +192,10 @@ impl Freeze {
             Err(cause) => return Err(TaskState::Frozen(Some(packets)).because(cause)),
         };
 
-        let checked = match self.check(&sockets).and_then(|()| engine.check(self, &stopped.engine, scanned)) {
+        let checked = match self
+            .check(&sockets)
+            .and_then(|()| engine.check(self, &stopped.engine, scanned))
+        {
             Ok(checked) => checked,
             Err(cause) => {
                 let remaining = RemainingState { engine: engine.into(), trees };
@@ -196,7 +205,9 @@ impl Freeze {
 
         progress.send_replace(Stage::Checked);
         match self.dump(engine, trees, volumes, stopped, checked) {
-            Ok((dumped, frozen)) => Ok((dumped, FrozenContainer { packets: Some(packets), ..frozen })),
+            Ok((dumped, frozen)) => {
+                Ok((dumped, FrozenContainer { packets: Some(packets), ..frozen }))
+            }
             Err(cause) => Err(TaskState::Frozen(Some(packets)).because(cause)),
         }
     }
@@ -208,7 +219,8 @@ impl Freeze {
         let priority = FreezePriority::new(machine, node, self.id());
         let needs_inspection = self.attempt.needs_inspection;
         let candidate = self.candidate.clone();
-        let seems_migratable = spawn_blocking(move || !needs_inspection || candidate.seems_migratable());
+        let seems_migratable =
+            spawn_blocking(move || !needs_inspection || candidate.seems_migratable());
 
         for one in self.candidate.all() {
             // From here on, a lease renewal doesn't thaw the container.
@@ -310,7 +322,10 @@ impl Freeze {
             cost: Some(cost),
             ..FrozenContainer::default()
         };
-        Ok((CompletedDump { processes, frozen_us: stopped.frozen_us, sent_before, trees, flows }, frozen))
+        Ok((
+            CompletedDump { processes, frozen_us: stopped.frozen_us, sent_before, trees, flows },
+            frozen,
+        ))
     }
 
     /// Undoes `prepare`, and as much of `stop` as has happened.

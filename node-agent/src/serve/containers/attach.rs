@@ -1,5 +1,18 @@
-//! Attaches a client to the stdio of a container's main process. The container keeps running when the client
-//! disconnects.
+//! Attaches a client to the stdio of a container's main process. The container keeps running when
+//! the client disconnects.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use anyhow::Context as _;
+use dray_proto::v1::attach_request::Message;
+use dray_proto::v1::attach_response::Message as ResponseMessage;
+use dray_proto::v1::{AttachRequest, AttachResponse, Attached};
+use dray_runtime::AttachPacket;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+use tonic::{Status, Streaming};
 
 use crate::machine::blocking;
 use crate::rpc::{self, ResponseSender, ResponseStream};
@@ -7,24 +20,15 @@ use crate::serve::AgentService;
 use crate::serve::exec::resize;
 use crate::serve::pipes::{async_fd, write_all};
 use crate::serve::selected::SelectedContainer;
-use anyhow::Context as _;
-use dray_proto::v1::attach_request::Message;
-use dray_proto::v1::attach_response::Message as ResponseMessage;
-use dray_proto::v1::{AttachRequest, AttachResponse, Attached};
-use dray_runtime::AttachPacket;
-use std::io;
-use std::os::fd::OwnedFd;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
 
 /// Attaches to the container specified in the stream's first message.
 pub(super) async fn attach(
     agent: &AgentService,
     mut requests: Streaming<AttachRequest>,
 ) -> Result<ResponseStream<AttachResponse>, Status> {
-    let Some(Message::Start(wanted)) = requests.message().await?.and_then(|request| request.message) else {
+    let Some(Message::Start(wanted)) =
+        requests.message().await?.and_then(|request| request.message)
+    else {
         return Err(Status::invalid_argument("the first message must specify the container"));
     };
     let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
@@ -46,7 +50,8 @@ pub(super) async fn attach(
             () = responses.closed() => None,
         };
         feeding.inspect(|feeding| feeding.abort());
-        // A migration kills the container on the source. Don't report that as the application's exit.
+        // A migration kills the container on the source. Don't report that as the application's
+        // exit.
         let has_left = chosen.has_left(&assignment.borrow());
         let last = match code {
             _ if has_left => Err(Status::aborted("task is no longer on this node")),
@@ -63,12 +68,16 @@ async fn respond(responses: &ResponseSender<AttachResponse>, message: ResponseMe
     let _ = responses.send(Ok(AttachResponse { message: Some(message) })).await;
 }
 
-/// Forwards the container's output to the attached client until the container exits. Returns the exit code,
-/// or `None` if the container's shim (its parent process) has died.
-async fn pump(output: &AsyncFd<OwnedFd>, responses: &ResponseSender<AttachResponse>) -> Option<i32> {
+/// Forwards the container's output to the attached client until the container exits. Returns the
+/// exit code, or `None` if the container's shim (its parent process) has died.
+async fn pump(
+    output: &AsyncFd<OwnedFd>,
+    responses: &ResponseSender<AttachResponse>,
+) -> Option<i32> {
     let mut packet = vec![0; AttachPacket::BYTES_MAX];
     loop {
-        let read = output.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut packet[..])?));
+        let read =
+            output.async_io(Interest::READABLE, |fd| Ok(rustix::io::read(fd, &mut packet[..])?));
         let length = read.await.ok()?;
         let message = match AttachPacket::parse(&packet[..length])? {
             AttachPacket::Stdout(bytes) => ResponseMessage::Stdout(bytes.to_vec().into()),

@@ -1,8 +1,19 @@
-//! Lists the changes in a container's writable layer (`diff`), and creates a container image from them
-//! (`commit`).
+//! Lists the changes in a container's writable layer (`diff`), and creates a container image from
+//! them (`commit`).
 //!
-//! A committed image inherits nothing from the task's manifest, so no environment variable, secret or not,
-//! ends up in it.
+//! A committed image inherits nothing from the task's manifest, so no environment variable, secret
+//! or not, ends up in it.
+
+use std::fs::File;
+use std::io::{BufWriter, Seek};
+use std::time::SystemTime;
+
+use anyhow::{Context as _, Result};
+use dray_archive::{ChangeKind, WritableLayer};
+use dray_image::{CommitOptions, ImageReference};
+use dray_proto::internal::StoredImage;
+use dray_proto::v1::{CommitRequest, DiffRequest, DiffResponse, FileChange};
+use tonic::Status;
 
 use crate::machine::Machine;
 use crate::rpc;
@@ -10,17 +21,11 @@ use crate::serve::AgentService;
 use crate::serve::image::{describe, parse_reference};
 use crate::serve::selected::SelectedContainer;
 use crate::storage::images;
-use anyhow::{Context as _, Result};
-use dray_archive::{ChangeKind, WritableLayer};
-use dray_image::{CommitOptions, ImageReference};
-use dray_proto::internal::StoredImage;
-use dray_proto::v1::{CommitRequest, DiffRequest, DiffResponse, FileChange};
-use std::fs::File;
-use std::io::{BufWriter, Seek};
-use std::time::SystemTime;
-use tonic::Status;
 
-pub(super) async fn diff(agent: &AgentService, wanted: &DiffRequest) -> Result<Vec<DiffResponse>, Status> {
+pub(super) async fn diff(
+    agent: &AgentService,
+    wanted: &DiffRequest,
+) -> Result<Vec<DiffResponse>, Status> {
     let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
     let changes = read(agent, &chosen, |_, written| Ok(written.changes()?)).await?;
     let changes = changes.into_iter().map(|(path, change)| {
@@ -34,7 +39,10 @@ pub(super) async fn diff(agent: &AgentService, wanted: &DiffRequest) -> Result<V
     Ok(changes.collect())
 }
 
-pub(super) async fn commit(agent: &AgentService, request: CommitRequest) -> Result<StoredImage, Status> {
+pub(super) async fn commit(
+    agent: &AgentService,
+    request: CommitRequest,
+) -> Result<StoredImage, Status> {
     let chosen = SelectedContainer::find(agent, &request.task, &request.container)?;
     let commit = CommitOptions {
         reference: new_name(&request.reference)?,
@@ -66,8 +74,8 @@ fn new_name(text: &str) -> Result<ImageReference, Status> {
     }
 }
 
-/// Reads a container's writable layer. Fails if the container exited or migrated meanwhile, because files
-/// could be missing.
+/// Reads a container's writable layer. Fails if the container exited or migrated meanwhile, because
+/// files could be missing.
 async fn read<T: Send + 'static>(
     agent: &AgentService,
     chosen: &SelectedContainer,
@@ -75,14 +83,17 @@ async fn read<T: Send + 'static>(
 ) -> Result<T, Status> {
     let before = chosen.started(agent).await?;
     let name = chosen.name.clone();
-    let result =
-        agent.machine.blocking(move |machine| read(machine, &machine.runtime.writable_layer(&name)?)).await;
-    let is_same =
-        chosen.started(agent).await.is_ok_and(|now| (now.shim, now.phase) == (before.shim, before.phase));
+    let result = agent
+        .machine
+        .blocking(move |machine| read(machine, &machine.runtime.writable_layer(&name)?))
+        .await;
+    let is_same = chosen
+        .started(agent)
+        .await
+        .is_ok_and(|now| (now.shim, now.phase) == (before.shim, before.phase));
     if !is_same || chosen.has_left(&agent.node.assignment()) {
-        return Err(
-            chosen.precondition_error("exited or migrated while its files were being read; try again")
-        );
+        return Err(chosen
+            .precondition_error("exited or migrated while its files were being read; try again"));
     }
     result.map_err(rpc::internal)
 }

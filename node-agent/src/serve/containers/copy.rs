@@ -1,19 +1,19 @@
-//! Copies files into and out of containers, by streaming tar archives between a client and the runtime's copy
-//! helper process. The agent itself never opens a container's files.
+//! Copies files into and out of containers, by streaming tar archives between a client and the
+//! runtime's copy helper process. The agent itself never opens a container's files.
 //!
-//! A migration doesn't freeze the helper and could miss its writes, so a copy fails as soon as the task
-//! starts migrating.
+//! A migration doesn't freeze the helper and could miss its writes, so a copy fails as soon as the
+//! task starts migrating.
 
-use crate::rpc::{ResponseSender, ResponseStream};
-use crate::serve::AgentService;
-use crate::serve::selected::SelectedContainer;
+use std::process::Output;
+
 use dray_model::MigrationPhase;
 use dray_model::assignment::Assignment;
 use dray_proto::v1::copy_in_request::Message;
 use dray_proto::v1::copy_out_response::Message as ResponseMessage;
-use dray_proto::v1::{CopyDone, CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse};
+use dray_proto::v1::{
+    CopyDone, CopyInRequest, CopyInResponse, CopyInStart, CopyOutRequest, CopyOutResponse,
+};
 use dray_runtime::CopyRequest;
-use std::process::Output;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
@@ -22,11 +22,15 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 
+use crate::rpc::{ResponseSender, ResponseStream};
+use crate::serve::AgentService;
+use crate::serve::selected::SelectedContainer;
+
 /// Payload size of one gRPC message of a streamed tar archive, equal to a pipe's capacity.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The error text that follows the task's name when the task migrates or is removed while files are copied to
-/// or from it.
+/// The error text that follows the task's name when the task migrates or is removed while files are
+/// copied to or from it.
 const MIGRATING_MESSAGE: &str =
     "is being migrated or removed; retry the copy once it is running on its new node";
 
@@ -37,17 +41,21 @@ pub(super) async fn copy_out(
     let CopyOutRequest { task, container, path, follow_link } = request;
     let chosen = SelectedContainer::find(agent, &task, &container)?;
     let mut helper = start_helper(agent, &chosen, CopyRequest::Out { path, follow_link }).await?;
-    let stdout = helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
+    let stdout =
+        helper.stdout.take().ok_or_else(|| Status::internal("copy helper has no stdout pipe"))?;
     let (responses, receiver) = mpsc::channel(8);
     let agent = agent.clone();
     tokio::spawn(async move {
-        let copy = async { Ok(tokio::try_join!(pump(stdout, &responses), helper.wait_with_output())?.1) };
+        let copy =
+            async { Ok(tokio::try_join!(pump(stdout, &responses), helper.wait_with_output())?.1) };
         let warnings = tokio::select! {
             // Cancel-safe: the client has disconnected.
             () = responses.closed() => return,
             warnings = finish(&agent, &chosen, copy) => warnings,
         };
-        let done = |warnings| CopyOutResponse { message: Some(ResponseMessage::Done(CopyDone { warnings })) };
+        let done = |warnings| CopyOutResponse {
+            message: Some(ResponseMessage::Done(CopyDone { warnings })),
+        };
         // Ignore a send failure: the client has disconnected.
         let _ = responses.send(warnings.map(done)).await;
     });
@@ -65,7 +73,8 @@ pub(super) async fn copy_in(
     let chosen = SelectedContainer::find(agent, &task, &container)?;
     let mut helper =
         start_helper(agent, &chosen, CopyRequest::In { path: path.into(), name, owners }).await?;
-    let stdin = helper.stdin.take().ok_or_else(|| Status::internal("copy helper has no stdin pipe"))?;
+    let stdin =
+        helper.stdin.take().ok_or_else(|| Status::internal("copy helper has no stdin pipe"))?;
     let _feeding = AbortOnDropHandle::new(tokio::spawn(feed(upload, stdin)));
     Ok(CopyInResponse { warnings: finish(agent, &chosen, helper.wait_with_output()).await? })
 }
@@ -82,7 +91,8 @@ async fn start_helper(
     Ok(Command::from(agent.machine.runtime.copy_command(&state, request)?).spawn()?)
 }
 
-/// Waits for the helper's exit, and returns its warnings. Fails as soon as the task starts migrating.
+/// Waits for the helper's exit, and returns its warnings. Fails as soon as the task starts
+/// migrating.
 async fn finish(
     agent: &AgentService,
     chosen: &SelectedContainer,
@@ -105,22 +115,32 @@ async fn finish(
 }
 
 fn is_migrating_or_gone(chosen: &SelectedContainer, assignment: &Assignment) -> bool {
-    let mut undecided =
-        assignment.migrations.values().filter(|migration| migration.phase < MigrationPhase::Committed);
-    chosen.has_left(assignment) || undecided.any(|migration| migration.task.task == chosen.task.task)
+    let mut undecided = assignment
+        .migrations
+        .values()
+        .filter(|migration| migration.phase < MigrationPhase::Committed);
+    chosen.has_left(assignment)
+        || undecided.any(|migration| migration.task.task == chosen.task.task)
 }
 
 async fn feed(mut upload: Streaming<CopyInRequest>, mut stdin: ChildStdin) -> std::io::Result<()> {
-    while let Ok(Some(CopyInRequest { message: Some(Message::Chunk(bytes)) })) = upload.message().await {
+    while let Ok(Some(CopyInRequest { message: Some(Message::Chunk(bytes)) })) =
+        upload.message().await
+    {
         stdin.write_all(&bytes).await?;
     }
     Ok(())
 }
 
-async fn pump(stdout: ChildStdout, responses: &ResponseSender<CopyOutResponse>) -> std::io::Result<()> {
+async fn pump(
+    stdout: ChildStdout,
+    responses: &ResponseSender<CopyOutResponse>,
+) -> std::io::Result<()> {
     let mut chunks = ReaderStream::with_capacity(stdout, CHUNK_BYTES);
     while let Some(chunk) = chunks.try_next().await? {
-        let sent = responses.send(Ok(CopyOutResponse { message: Some(ResponseMessage::Chunk(chunk)) })).await;
+        let sent = responses
+            .send(Ok(CopyOutResponse { message: Some(ResponseMessage::Chunk(chunk)) }))
+            .await;
         sent.map_err(|_| std::io::ErrorKind::BrokenPipe)?;
     }
     Ok(())

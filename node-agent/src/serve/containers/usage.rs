@@ -1,16 +1,18 @@
 //! Lists a container's processes (`top`) and reports containers' resource usage (`stats`).
 
-use crate::machine::Machine;
-use crate::rpc;
-use crate::serve::AgentService;
-use crate::serve::selected::SelectedContainer;
+use std::time::Duration;
+
 use anyhow::Result;
 use dray_linux::clock::boot_ms;
 use dray_proto::time::{duration, from_ms};
 use dray_proto::v1::{ContainerProcess, ContainerStats, StatsResponse, TopRequest, TopResponse};
 use dray_runtime::ProcessInfo;
-use std::time::Duration;
 use tonic::Status;
+
+use crate::machine::Machine;
+use crate::rpc;
+use crate::serve::AgentService;
+use crate::serve::selected::SelectedContainer;
 
 pub(super) async fn top(agent: &AgentService, wanted: &TopRequest) -> Result<TopResponse, Status> {
     let chosen = SelectedContainer::find(agent, &wanted.task, &wanted.container)?;
@@ -23,7 +25,8 @@ pub(super) async fn top(agent: &AgentService, wanted: &TopRequest) -> Result<Top
 }
 
 fn process(facts: ProcessInfo) -> ContainerProcess {
-    let ProcessInfo { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command, program } = facts;
+    let ProcessInfo { pid, parent, uid, state, threads, cpu_ms, resident_bytes, command, program } =
+        facts;
     let cpu_time = duration(Duration::from_millis(cpu_ms));
     ContainerProcess {
         pid,
@@ -38,7 +41,8 @@ fn process(facts: ProcessInfo) -> ContainerProcess {
     }
 }
 
-/// Reads the usage counters of all running containers of the given tasks. Tasks not on this node are skipped.
+/// Reads the usage counters of all running containers of the given tasks. Tasks not on this node
+/// are skipped.
 pub(super) async fn stats(agent: &AgentService, tasks: &[String]) -> Result<StatsResponse, Status> {
     let assignment = agent.node.assignment();
     let mut all = Vec::new();

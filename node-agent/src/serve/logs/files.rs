@@ -1,20 +1,22 @@
 //! Reads a container's log across its rotated files, including while it is being written.
 
-use crate::files::PathContext as _;
-use anyhow::Result;
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use dray_proto::time::{WireTime, from_ms};
-use dray_proto::v1::{LogCursor, LogLine, Stream};
-use dray_runtime::log_files;
-use serde::Deserialize;
 use std::fs::File;
 use std::io::{BufRead, BufReader, ErrorKind, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// A log line, or a fragment of a long one, with its position in the log. The last fragment of a line ends
-/// with a newline.
+use anyhow::Result;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use dray_proto::time::{WireTime, from_ms};
+use dray_proto::v1::{LogCursor, LogLine, Stream};
+use dray_runtime::log_files;
+use serde::Deserialize;
+
+use crate::files::PathContext as _;
+
+/// A log line, or a fragment of a long one, with its position in the log. The last fragment of a
+/// line ends with a newline.
 pub(super) type LogEntry = (LogCursor, LogLine);
 
 /// One JSON record of a container's log file, as written by the container's shim.
@@ -30,7 +32,9 @@ struct LogRecord {
 
 impl From<LogRecord> for LogLine {
     fn from(record: LogRecord) -> LogLine {
-        let at = humantime::parse_rfc3339(&record.t).ok().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
+        let at = humantime::parse_rfc3339(&record.t)
+            .ok()
+            .and_then(|at| at.duration_since(UNIX_EPOCH).ok());
         let stream = if record.s == "stderr" { Stream::Stderr } else { Stream::Stdout };
         let exact = record.b.and_then(|bytes| BASE64_STANDARD.decode(bytes).ok());
         let mut text = exact.unwrap_or_else(|| record.m.into_bytes());
@@ -56,8 +60,8 @@ pub(super) struct LogReader {
 }
 
 impl LogReader {
-    /// Opens a container's log. Reading resumes after the log entry at `after` if the log contains it, and
-    /// otherwise starts at the beginning.
+    /// Opens a container's log. Reading resumes after the log entry at `after` if the log contains
+    /// it, and otherwise starts at the beginning.
     pub(super) fn open(dir: &Path, after: Option<LogCursor>) -> Result<LogReader> {
         let dir = dir.to_owned();
         let Some(after) = after else { return Ok(LogReader { dir, file: None }) };
@@ -73,7 +77,8 @@ impl LogReader {
         Ok(LogReader { dir, file: found })
     }
 
-    /// Reads up to `limit` log entries. A shorter result means that the current end of the log was reached.
+    /// Reads up to `limit` log entries. A shorter result means that the current end of the log was
+    /// reached.
     pub(super) fn read(&mut self, limit: usize) -> Result<Vec<LogEntry>> {
         let mut pieces = Vec::new();
         loop {
@@ -93,15 +98,17 @@ impl LogReader {
         }
     }
 
-    /// Finds the log file after the one being read. If that one is gone, because of log rotation or a
-    /// container restart, returns the oldest log file.
+    /// Finds the log file after the one being read. If that one is gone, because of log rotation or
+    /// a container restart, returns the oldest log file.
     fn next_file(&self) -> Result<Option<(u64, PathBuf)>> {
         let files = log_files(&self.dir)?;
         let current = self.file.as_ref().filter(|file| {
             let there = files.get(&file.start_offset).and_then(|path| std::fs::metadata(path).ok());
             there.is_some_and(|there| there.ino() == file.inode)
         });
-        Ok(files.into_iter().find(|(begins, _)| current.is_none_or(|current| *begins > current.start_offset)))
+        Ok(files
+            .into_iter()
+            .find(|(begins, _)| current.is_none_or(|current| *begins > current.start_offset)))
     }
 }
 
@@ -124,7 +131,13 @@ impl LogFile {
         };
         let inode = file.metadata()?.ino();
         let reader = BufReader::new(file);
-        Ok(Some(LogFile { reader, inode, start_offset, position: start_offset, partial: Vec::new() }))
+        Ok(Some(LogFile {
+            reader,
+            inode,
+            start_offset,
+            position: start_offset,
+            partial: Vec::new(),
+        }))
     }
 
     fn seek(&mut self, position: u64) -> Result<()> {
@@ -153,16 +166,19 @@ impl LogFile {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use super::*;
     use std::fs;
 
-    /// Appends lines to the log file that starts at offset `begins`. Returns the start offset of the next
-    /// file.
+    use super::*;
+
+    /// Appends lines to the log file that starts at offset `begins`. Returns the start offset of
+    /// the next file.
     pub(crate) fn write(dir: &Path, begins: u64, numbers: std::ops::Range<u64>) -> u64 {
         let path = dir.join(format!("{begins:020}.log"));
         let mut text = fs::read_to_string(&path).unwrap_or_default();
         for number in numbers {
-            text += &format!(r#"{{"t":"2026-01-31T12:00:{number:02}.000000Z","s":"stdout","m":"{number}"}}"#);
+            text += &format!(
+                r#"{{"t":"2026-01-31T12:00:{number:02}.000000Z","s":"stdout","m":"{number}"}}"#
+            );
             text += "\n";
         }
         fs::create_dir_all(dir).unwrap();
@@ -172,7 +188,11 @@ pub(super) mod tests {
 
     fn read(log: &mut LogReader) -> Vec<(LogCursor, String)> {
         let text = |line: LogLine| String::from_utf8_lossy(&line.text).trim().to_owned();
-        log.read(usize::MAX).unwrap().into_iter().map(|(cursor, line)| (cursor, text(line))).collect()
+        log.read(usize::MAX)
+            .unwrap()
+            .into_iter()
+            .map(|(cursor, line)| (cursor, text(line)))
+            .collect()
     }
 
     fn texts(log: &mut LogReader) -> String {
@@ -202,7 +222,11 @@ pub(super) mod tests {
             LogCursor { position: second.position + 1, ..second },
             LogCursor { position: 1000, ..second },
         ] {
-            assert_eq!(texts(&mut LogReader::open(dir.path(), Some(cursor)).unwrap()), "1 2", "{cursor:?}");
+            assert_eq!(
+                texts(&mut LogReader::open(dir.path(), Some(cursor)).unwrap()),
+                "1 2",
+                "{cursor:?}"
+            );
         }
     }
 

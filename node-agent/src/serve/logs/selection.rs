@@ -1,20 +1,23 @@
-//! Filters log lines by `--since` and `--tail`. A line split into several entries is selected whole or not at
-//! all. Does no I/O.
+//! Filters log lines by `--since` and `--tail`. A line split into several entries is selected whole
+//! or not at all. Does no I/O.
 
-use super::files::LogEntry;
+use std::collections::VecDeque;
+
 use dray_proto::time::WireTime;
 use dray_proto::v1::Stream;
-use std::collections::VecDeque;
+
+use super::files::LogEntry;
 
 /// Maximum number of lines returned for `--tail`.
 const TAIL_LINES_MAX: u64 = 100_000;
 
-/// Selects container log lines by `--since` and `--tail`. It is fed all entries of a log in order, and
-/// numbers the lines in the order in which they start.
+/// Selects container log lines by `--since` and `--tail`. It is fed all entries of a log in order,
+/// and numbers the lines in the order in which they start.
 #[derive(Default)]
 pub(super) struct LogFilter {
     since_ms: u64,
-    /// The `--tail` line count. `None` if not requested, or once the end of the log has been reached.
+    /// The `--tail` line count. `None` if not requested, or once the end of the log has been
+    /// reached.
     tail_lines: Option<u64>,
     /// Buffered log entries that may be among the last `--tail` lines, with their line numbers.
     tail: VecDeque<(u64, LogEntry)>,
@@ -35,8 +38,8 @@ impl LogFilter {
         }
     }
 
-    /// Feeds one log entry to the `--since` and `--tail` filter. Returns the entry if it should be sent to
-    /// the client now.
+    /// Feeds one log entry to the `--since` and `--tail` filter. Returns the entry if it should be
+    /// sent to the client now.
     pub(super) fn pass(&mut self, piece: LogEntry) -> Option<LogEntry> {
         let number = self.number(&piece);
         let Some(most) = self.tail_lines else { return (number >= self.first).then_some(piece) };
@@ -48,8 +51,8 @@ impl LogFilter {
         None
     }
 
-    /// Returns the log entries buffered for `--tail`, once the end of the log is reached. Lines that start
-    /// after this call are no longer filtered.
+    /// Returns the log entries buffered for `--tail`, once the end of the log is reached. Lines
+    /// that start after this call are no longer filtered.
     pub(super) fn take_tail(&mut self) -> Vec<LogEntry> {
         self.since_ms = 0;
         self.tail_lines = None;
@@ -71,15 +74,19 @@ impl LogFilter {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_proto::time::from_ms;
     use dray_proto::v1::{LogCursor, LogLine};
+
+    use super::*;
 
     #[test]
     fn split_lines_are_selected_whole() {
         let piece = |(text, at_ms): (&'static str, u64)| {
             let stream = if text == "E\n" { Stream::Stderr } else { Stream::Stdout };
-            (LogCursor::default(), LogLine { at: from_ms(at_ms), stream: stream.into(), text: text.into() })
+            (
+                LogCursor::default(),
+                LogLine { at: from_ms(at_ms), stream: stream.into(), text: text.into() },
+            )
         };
         for (since_ms, tail, expected) in [
             (0, Some(1), "cd"),
@@ -92,7 +99,8 @@ mod tests {
             let pieces = ["a", "E\n", "b\n", "c", "d"].into_iter().zip(0..).map(piece);
             let mut sent: Vec<_> = pieces.filter_map(|piece| selection.pass(piece)).collect();
             sent.extend(selection.take_tail());
-            let text: String = sent.iter().map(|(_, line)| String::from_utf8_lossy(&line.text)).collect();
+            let text: String =
+                sent.iter().map(|(_, line)| String::from_utf8_lossy(&line.text)).collect();
             assert_eq!(text, expected, "{since_ms} {tail:?}");
         }
     }

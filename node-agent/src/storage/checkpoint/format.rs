@@ -5,15 +5,17 @@
 //! section: kind u8 | length u32 | CRC-32 of kind, length and content u32 | content
 //! ```
 //!
-//! Integers are little-endian. Section contents are untrusted. The checksum detects accidental corruption. To
-//! resist malicious files, every length is checked against a limit before memory is allocated for it.
+//! Integers are little-endian. Section contents are untrusted. The checksum detects accidental
+//! corruption. To resist malicious files, every length is checked against a limit before memory is
+//! allocated for it.
+
+use std::io::{Read, Write};
 
 use anyhow::{Context as _, Result, ensure};
 use dray_model::checkpoint::{CheckpointStats, CheckpointSubject};
 use dray_model::ids::CheckpointName;
 use dray_model::node::Capabilities;
 use serde::{Deserialize, Serialize};
-use std::io::{Read, Write};
 
 pub(super) const MAGIC: &[u8; 8] = b"DRAYCKPT";
 /// The checkpoint file format version that this agent writes, and the only one that it reads.
@@ -32,11 +34,11 @@ pub(super) enum SectionKind {
     Header = 1,
     /// Data blocks: `count u32 | length u32 of each block | concatenated blocks, zstd-compressed`.
     Blocks = 2,
-    /// The migration stream that a restore replays, in order, with block references in place of the data:
-    /// length-delimited `CheckpointEntry` messages, zstd-compressed.
+    /// The migration stream that a restore replays, in order, with block references in place of the
+    /// data: length-delimited `CheckpointEntry` messages, zstd-compressed.
     Recipe = 3,
-    /// Part of the index of all data blocks that the checkpoint references: a `CheckpointIndex` message,
-    /// zstd-compressed.
+    /// Part of the index of all data blocks that the checkpoint references: a `CheckpointIndex`
+    /// message, zstd-compressed.
     Index = 4,
     /// The [`CheckpointTrailer`], as JSON. Always the last section of a checkpoint file.
     Trailer = 5,
@@ -58,8 +60,8 @@ pub struct CheckpointHeader {
     pub(crate) name: CheckpointName,
     /// The checkpointed task.
     pub(crate) subject: CheckpointSubject,
-    /// Host UID of the container's root user on the node that wrote the checkpoint, and the start of the
-    /// container's ID range.
+    /// Host UID of the container's root user on the node that wrote the checkpoint, and the start
+    /// of the container's ID range.
     pub(crate) first_id: u32,
     /// Digest of the base checkpoint's file, if this checkpoint is incremental.
     pub(crate) base_digest: Option<String>,
@@ -112,7 +114,8 @@ pub(super) fn write_section(out: &mut impl Write, kind: SectionKind, content: &[
     written.context("failed to write the checkpoint file")
 }
 
-/// Reads the next section of a checkpoint file and verifies its checksum. Returns `None` at end of file.
+/// Reads the next section of a checkpoint file and verifies its checksum. Returns `None` at end of
+/// file.
 pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, Vec<u8>)>> {
     let mut head = [0; 9];
     match from.read(&mut head[..1])? {
@@ -123,7 +126,10 @@ pub(super) fn read_section(from: &mut impl Read) -> Result<Option<(SectionKind, 
     let kind = SectionKind::from_number(kind)?;
     let length = u32::from_le_bytes([l0, l1, l2, l3]);
     let expected = u32::from_le_bytes([c0, c1, c2, c3]);
-    ensure!(length as usize <= SECTION_MAX, "checkpoint section of {length} bytes exceeds the size limit");
+    ensure!(
+        length as usize <= SECTION_MAX,
+        "checkpoint section of {length} bytes exceeds the size limit"
+    );
     let mut content = vec![0; length as usize];
     from.read_exact(&mut content).context("checkpoint file is truncated")?;
     let is_intact = checksum(kind, length, &content) == expected;
@@ -139,11 +145,12 @@ fn checksum(kind: SectionKind, length: u32, content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Parses a checkpoint file's section of data blocks. Returns the block lengths and the offset of the
-/// compressed data.
+/// Parses a checkpoint file's section of data blocks. Returns the block lengths and the offset of
+/// the compressed data.
 pub(super) fn block_lengths(content: &[u8]) -> Result<(Vec<u32>, usize)> {
     let number = |at: usize| -> Result<u32> {
-        let bytes = content.get(at..at + 4).context("checkpoint file's block section is truncated")?;
+        let bytes =
+            content.get(at..at + 4).context("checkpoint file's block section is truncated")?;
         Ok(u32::from_le_bytes(bytes.try_into()?))
     };
     let count = number(0)? as usize;
@@ -151,6 +158,9 @@ pub(super) fn block_lengths(content: &[u8]) -> Result<(Vec<u32>, usize)> {
     let lengths = (0..count).map(|nth| number(4 + 4 * nth)).collect::<Result<Vec<u32>>>()?;
     ensure!(!lengths.contains(&0), "checkpoint file's block section contains an empty block");
     let total: u64 = lengths.iter().map(|length| u64::from(*length)).sum();
-    ensure!(total <= BLOCKS_MAX as u64, "checkpoint block section of {total} bytes exceeds the size limit");
+    ensure!(
+        total <= BLOCKS_MAX as u64,
+        "checkpoint block section of {total} bytes exceeds the size limit"
+    );
     Ok((lengths, 4 + 4 * count))
 }

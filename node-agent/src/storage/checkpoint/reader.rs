@@ -1,12 +1,12 @@
-//! Reads a checkpoint file and, if it is incremental, the chain of base checkpoint files that it builds on.
+//! Reads a checkpoint file and, if it is incremental, the chain of base checkpoint files that it
+//! builds on.
 
-use super::blocks::{BlockHash, BlockLocation, decode_runs};
-use super::format::{
-    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind, block_lengths, read_preamble,
-    read_section,
-};
-use crate::files::PathContext as _;
-use crate::transfer::CHUNK_BYTES;
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io::{BufReader, Read as _, Seek as _, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use dray_model::checkpoint::CHAIN_MAX;
@@ -14,11 +14,14 @@ use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{CheckpointEntry, CheckpointIndex, MigrateRequest};
 use prost::Message as _;
 use serde::de::DeserializeOwned;
-use std::collections::VecDeque;
-use std::fs::File;
-use std::io::{BufReader, Read as _, Seek as _, SeekFrom};
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+
+use super::blocks::{BlockHash, BlockLocation, decode_runs};
+use super::format::{
+    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SECTION_MAX, SectionKind, block_lengths,
+    read_preamble, read_section,
+};
+use crate::files::PathContext as _;
+use crate::transfer::CHUNK_BYTES;
 
 /// Number of a checkpoint's decompressed data sections to cache: 16 MiB at the usual section size.
 const CACHED_SECTIONS: usize = 16;
@@ -77,7 +80,8 @@ impl ChainFile {
                 SectionKind::Blocks => {
                     sections.push((at, blocks));
                     let count = u32::try_from(block_lengths(&content)?.0.len())?;
-                    blocks = blocks.checked_add(count).context("checkpoint file has too many blocks")?;
+                    blocks =
+                        blocks.checked_add(count).context("checkpoint file has too many blocks")?;
                 }
                 SectionKind::Recipe => recipes.push(at),
                 SectionKind::Index => indexes.push(at),
@@ -86,7 +90,16 @@ impl ChainFile {
         }
         let trailer = trailer.context("checkpoint file is incomplete: missing trailer")?;
         let header = header.context("checkpoint file has no header")?;
-        Ok(ChainFile { path: path.to_owned(), file, header, trailer, sections, blocks, recipes, indexes })
+        Ok(ChainFile {
+            path: path.to_owned(),
+            file,
+            header,
+            trailer,
+            sections,
+            blocks,
+            recipes,
+            indexes,
+        })
     }
 
     fn section(&mut self, at: u64, kind: SectionKind) -> Result<Vec<u8>> {
@@ -97,8 +110,8 @@ impl ChainFile {
             .with_context(|| format!("{} changed while it was being read", self.path.display()))
     }
 
-    /// Returns the offset of the checkpoint file's section that contains data block `number`, and the block's
-    /// index within that section.
+    /// Returns the offset of the checkpoint file's section that contains data block `number`, and
+    /// the block's index within that section.
     fn find(&self, number: u32) -> Result<(u64, usize)> {
         ensure!(number < self.blocks, "{} has no block {number}", self.path.display());
         let after = self.sections.partition_point(|(_, first)| *first <= number);
@@ -113,11 +126,19 @@ impl ChainFile {
 impl CheckpointChain {
     /// Opens the files of a checkpoint chain, newest first. Fails if a file is corrupt or missing.
     pub fn open(paths: &[PathBuf]) -> Result<CheckpointChain> {
-        ensure!((1..=CHAIN_MAX).contains(&paths.len()), "invalid checkpoint chain length {}", paths.len());
-        let files = paths.iter().map(|path| ChainFile::scan(path).failed_to("read checkpoint file", path));
+        ensure!(
+            (1..=CHAIN_MAX).contains(&paths.len()),
+            "invalid checkpoint chain length {}",
+            paths.len()
+        );
+        let files =
+            paths.iter().map(|path| ChainFile::scan(path).failed_to("read checkpoint file", path));
         let files = files.collect::<Result<Vec<_>>>()?;
         let last = files.last().map(|file| &file.header);
-        ensure!(last.is_some_and(|header| header.base_digest.is_none()), "base checkpoint file is missing");
+        ensure!(
+            last.is_some_and(|header| header.base_digest.is_none()),
+            "base checkpoint file is missing"
+        );
         Ok(CheckpointChain { files, cache: VecDeque::new() })
     }
 
@@ -131,7 +152,8 @@ impl CheckpointChain {
         &self.files[0].trailer
     }
 
-    /// Returns all blocks that the checkpoint references, which an incremental checkpoint can reuse.
+    /// Returns all blocks that the checkpoint references, which an incremental checkpoint can
+    /// reuse.
     pub(super) fn index(&mut self) -> Result<Vec<(BlockHash, BlockLocation)>> {
         let mut all = Vec::new();
         for at in self.files[0].indexes.clone() {
@@ -139,18 +161,26 @@ impl CheckpointChain {
             let index = CheckpointIndex::decode(&*decompress(&content, SECTION_MAX)?)?;
             let (hashes, rest) = index.hashes.as_chunks::<16>();
             let count: u64 = index.blocks.iter().map(|run| u64::from(run.count)).sum();
-            ensure!(rest.is_empty() && hashes.len() as u64 == count, "checkpoint block index is malformed");
+            ensure!(
+                rest.is_empty() && hashes.len() as u64 == count,
+                "checkpoint block index is malformed"
+            );
             all.extend(hashes.iter().copied().zip(decode_runs(&index.blocks)));
         }
-        // A checkpoint that reused a missing block would be written without error, but couldn't be restored.
+        // A checkpoint that reused a missing block would be written without error, but couldn't be
+        // restored.
         let exists = |at: &BlockLocation| {
             self.files.get(at.depth as usize).is_some_and(|file| at.number < file.blocks)
         };
-        ensure!(all.iter().all(|(_, at)| exists(at)), "checkpoint block index refers to a missing block");
+        ensure!(
+            all.iter().all(|(_, at)| exists(at)),
+            "checkpoint block index refers to a missing block"
+        );
         Ok(all)
     }
 
-    /// Replays the checkpoint as the message stream that a migration source would send, in the same order.
+    /// Replays the checkpoint as the message stream that a migration source would send, in the same
+    /// order.
     pub fn replay(&mut self, to: &mut dyn FnMut(MigrateRequest) -> Result<()>) -> Result<()> {
         for at in self.files[0].recipes.clone() {
             let content = self.files[0].section(at, SectionKind::Recipe)?;
@@ -164,8 +194,8 @@ impl CheckpointChain {
         Ok(())
     }
 
-    /// Rebuilds a migration message from its checkpoint entry, reading the payload from the data blocks that
-    /// the entry references.
+    /// Rebuilds a migration message from its checkpoint entry, reading the payload from the data
+    /// blocks that the entry references.
     fn rebuild_request(&mut self, entry: CheckpointEntry) -> Result<MigrateRequest> {
         let mut request = entry.request.context("checkpoint entry has no request")?;
         let mut data = Vec::new();
@@ -176,7 +206,9 @@ impl CheckpointChain {
         match request.message.as_mut() {
             Some(Message::Pages(pages)) => pages.data = data.into(),
             Some(Message::Chunk(chunk)) => chunk.data = data.into(),
-            Some(_) | None => ensure!(data.is_empty(), "checkpoint entry has an unexpected payload"),
+            Some(_) | None => {
+                ensure!(data.is_empty(), "checkpoint entry has an unexpected payload")
+            }
         }
         Ok(request)
     }
@@ -184,7 +216,8 @@ impl CheckpointChain {
     fn block(&mut self, location: BlockLocation) -> Result<Bytes> {
         let depth = location.depth as usize;
         let file = self.files.get(depth);
-        let file = file.context("checkpoint block refers to a base checkpoint that is not in the chain")?;
+        let file =
+            file.context("checkpoint block refers to a base checkpoint that is not in the chain")?;
         let (at, nth) = file.find(location.number)?;
         let unpacked = self.decoded_section(depth, at)?;
         match unpacked.starts.get(nth..nth + 2) {
@@ -217,12 +250,14 @@ impl CheckpointChain {
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8], section: &str) -> Result<T> {
-    serde_json::from_slice(json).with_context(|| format!("failed to parse the checkpoint {section}"))
+    serde_json::from_slice(json)
+        .with_context(|| format!("failed to parse the checkpoint {section}"))
 }
 
 fn decompress(bytes: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
     let mut unpacked = Vec::new();
-    let decoder = zstd::stream::read::Decoder::new(bytes).context("failed to create a zstd decoder")?;
+    let decoder =
+        zstd::stream::read::Decoder::new(bytes).context("failed to create a zstd decoder")?;
     let read = decoder.take(max_bytes as u64 + 1).read_to_end(&mut unpacked);
     read.context("failed to decompress a checkpoint section")?;
     ensure!(unpacked.len() <= max_bytes, "decompressed checkpoint section exceeds the size limit");

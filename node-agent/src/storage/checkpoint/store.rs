@@ -1,14 +1,8 @@
 //! The directory where a node stores its checkpoints, one file each.
 //!
-//! A file is written under a temporary extension and renamed once it is fully on disk. If the agent is killed
-//! in between, the restarted agent removes the temporary file when it opens the store.
+//! A file is written under a temporary extension and renamed once it is fully on disk. If the agent
+//! is killed in between, the restarted agent removes the temporary file when it opens the store.
 
-use crate::files::{PathContext as _, remove_file};
-use anyhow::{Result, ensure};
-use dray_image::Digest;
-use dray_model::checkpoint::CheckpointFile;
-use dray_model::ids::CheckpointName;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -16,7 +10,15 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::{Result, ensure};
+use dray_image::Digest;
+use dray_model::checkpoint::CheckpointFile;
+use dray_model::ids::CheckpointName;
+use parking_lot::Mutex;
 use tempfile::TempPath;
+
+use crate::files::{PathContext as _, remove_file};
 
 /// Extension of complete checkpoint files.
 const CHECKPOINT_EXTENSION: &str = "dray";
@@ -35,13 +37,18 @@ pub(crate) struct CheckpointStore {
 }
 
 impl CheckpointStore {
-    /// Opens or creates the checkpoint directory, and removes incomplete files left by a previous agent
-    /// process.
+    /// Opens or creates the checkpoint directory, and removes incomplete files left by a previous
+    /// agent process.
     pub(crate) fn open(dir: PathBuf) -> Result<CheckpointStore> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).failed_to("create", &dir)?;
+        std::fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&dir)
+            .failed_to("create", &dir)?;
         let is_left = |path: &PathBuf| match path.extension().and_then(OsStr::to_str) {
             Some(TEMP_EXTENSION) => true,
-            // Orphaned digest: the agent was killed before renaming the checkpoint, or after removing it.
+            // Orphaned digest: the agent was killed before renaming the checkpoint, or after
+            // removing it.
             Some(DIGEST_EXTENSION) => !path.with_extension(CHECKPOINT_EXTENSION).exists(),
             Some(_) | None => false,
         };
@@ -59,29 +66,40 @@ impl CheckpointStore {
         self.dir.join(format!("{name}.{DIGEST_EXTENSION}"))
     }
 
-    /// Allocates a temporary path for a new checkpoint file. Dropping it removes the file unless it has been
-    /// renamed.
+    /// Allocates a temporary path for a new checkpoint file. Dropping it removes the file unless it
+    /// has been renamed.
     pub(crate) fn temp_file(&self) -> std::io::Result<TempPath> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         TempPath::try_from_path(self.dir.join(format!("{number}.{TEMP_EXTENSION}")))
     }
 
-    /// Renames a complete checkpoint file to its final name, replacing any existing checkpoint. `file`
-    /// describes the new file.
-    pub(crate) fn commit(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
+    /// Renames a complete checkpoint file to its final name, replacing any existing checkpoint.
+    /// `file` describes the new file.
+    pub(crate) fn commit(
+        &self,
+        path: &Path,
+        name: &CheckpointName,
+        file: &CheckpointFile,
+    ) -> Result<()> {
         let _guard = self.rename_lock.lock();
         self.put(path, name, file).failed_to("store", &self.path(name))
     }
 
-    /// Renames a complete checkpoint file to its final name. Fails if the checkpoint already exists.
-    pub(crate) fn commit_new(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
+    /// Renames a complete checkpoint file to its final name. Fails if the checkpoint already
+    /// exists.
+    pub(crate) fn commit_new(
+        &self,
+        path: &Path,
+        name: &CheckpointName,
+        file: &CheckpointFile,
+    ) -> Result<()> {
         let _guard = self.rename_lock.lock();
         ensure!(!self.path(name).exists(), "checkpoint {name} already exists on this node");
         self.put(path, name, file).failed_to("store", &self.path(name))
     }
 
-    /// Installs a checkpoint file in a crash-safe order: even after a power loss, a file under its final name
-    /// has a matching digest file.
+    /// Installs a checkpoint file in a crash-safe order: even after a power loss, a file under its
+    /// final name has a matching digest file.
     fn put(&self, path: &Path, name: &CheckpointName, file: &CheckpointFile) -> Result<()> {
         let sync = || File::open(&self.dir)?.sync_all();
         remove_file(&self.path(name))?;
@@ -97,10 +115,13 @@ impl CheckpointStore {
     pub(crate) fn list(&self) -> Result<BTreeMap<CheckpointName, String>> {
         let files = entries(&self.dir)?
             .filter(|path| path.extension().is_some_and(|ending| ending == CHECKPOINT_EXTENSION));
-        let names = files.filter_map(|path| path.file_stem()?.to_str()?.parse::<CheckpointName>().ok());
+        let names =
+            files.filter_map(|path| path.file_stem()?.to_str()?.parse::<CheckpointName>().ok());
         // Skip files without a digest; they will be fetched again.
         Ok(names
-            .filter_map(|name| Some((name.clone(), std::fs::read_to_string(self.digest_path(&name)).ok()?)))
+            .filter_map(|name| {
+                Some((name.clone(), std::fs::read_to_string(self.digest_path(&name)).ok()?))
+            })
             .collect())
     }
 

@@ -1,10 +1,11 @@
-//! Syncs this node's checkpoint files with its assignment (desired state): fetches missing files and removes
-//! unassigned ones.
+//! Syncs this node's checkpoint files with its assignment (desired state): fetches missing files
+//! and removes unassigned ones.
 
-use super::Checkpoints;
-use super::store::{CheckpointStore, create, describe};
-use crate::handle::publish;
-use crate::rpc;
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CHAIN_MAX, CheckpointFile};
@@ -12,16 +13,17 @@ use dray_model::ids::CheckpointName;
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::FetchCheckpointRequest;
 use dray_proto::internal::peer_service_client::PeerServiceClient;
-use std::collections::BTreeMap;
-use std::io::Write as _;
-use std::path::PathBuf;
-use std::time::Duration;
+
+use super::Checkpoints;
+use super::store::{CheckpointStore, create, describe};
+use crate::handle::publish;
+use crate::rpc;
 
 /// Delay before a failed download or removal of a checkpoint file is retried.
 const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Fetches and removes checkpoint files to match the node's assignment (desired state). Runs until the agent
-/// exits.
+/// Fetches and removes checkpoint files to match the node's assignment (desired state). Runs until
+/// the agent exits.
 pub(crate) async fn sync_store(checkpoints: Checkpoints) {
     let mut assignment = checkpoints.node.watch_assignment();
     loop {
@@ -33,7 +35,10 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
         }
         for wanted in assigned.checkpoints.values() {
             if let Err(error) = ensure_local(&checkpoints, wanted).await {
-                tracing::warn!(checkpoint = %wanted.checkpoint, "failed to fetch checkpoint: {error:#}");
+                tracing::warn!(
+                    checkpoint = %wanted.checkpoint,
+                    "failed to fetch checkpoint: {error:#}"
+                );
                 missed = true;
             }
         }
@@ -45,8 +50,8 @@ pub(crate) async fn sync_store(checkpoints: Checkpoints) {
     }
 }
 
-/// Lists this node's checkpoint files and publishes the list for reporting to the leader. Must run before the
-/// agent first connects to the leader, because it then reports all files on this node.
+/// Lists this node's checkpoint files and publishes the list for reporting to the leader. Must run
+/// before the agent first connects to the leader, because it then reports all files on this node.
 pub(crate) async fn scan_store(checkpoints: &Checkpoints) -> Result<()> {
     let kept = checkpoints.blocking(CheckpointStore::list).await;
     publish(&checkpoints.digests, kept.context("failed to list checkpoints")?);
@@ -60,7 +65,8 @@ pub(crate) async fn refresh(checkpoints: &Checkpoints) {
     }
 }
 
-/// Removes unassigned checkpoint files, except for recent imports. Returns `false` if a retry is needed.
+/// Removes unassigned checkpoint files, except for recent imports. Returns `false` if a retry is
+/// needed.
 async fn remove_unassigned(
     checkpoints: &Checkpoints,
     assigned: &BTreeMap<CheckpointName, CheckpointAssignment>,
@@ -74,7 +80,10 @@ async fn remove_unassigned(
     }
     let removed = checkpoints.blocking(move |store| {
         others.iter().try_for_each(|name| {
-            tracing::info!(checkpoint = %name, "removing checkpoint that is not assigned to this node");
+            tracing::info!(
+                checkpoint = %name,
+                "removing checkpoint that is not assigned to this node"
+            );
             store.remove(name)
         })
     });
@@ -86,15 +95,20 @@ async fn remove_unassigned(
     removed.is_ok() && expected.is_empty()
 }
 
-/// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that are missing.
-pub(crate) async fn ensure_chain(checkpoints: &Checkpoints, name: &CheckpointName) -> Result<Vec<PathBuf>> {
+/// Returns the paths of a checkpoint's file and of all its bases, newest first. Fetches any that
+/// are missing.
+pub(crate) async fn ensure_chain(
+    checkpoints: &Checkpoints,
+    name: &CheckpointName,
+) -> Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     let mut next = Some(name.clone());
     while let Some(name) = next {
         ensure!(paths.len() < CHAIN_MAX, "checkpoint chain exceeds {CHAIN_MAX} files");
         let assignment = checkpoints.node.assignment();
         let assigned = assignment.checkpoints.get(&name);
-        let assigned = assigned.with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
+        let assigned =
+            assigned.with_context(|| format!("checkpoint {name} is not assigned to this node"))?;
         ensure_local(checkpoints, assigned).await?;
         paths.push(checkpoints.store.path(&name));
         next = assigned.subject.base.clone();
@@ -112,7 +126,9 @@ async fn ensure_local(checkpoints: &Checkpoints, assigned: &CheckpointAssignment
         return Ok(());
     }
     let mut failures = Vec::new();
-    for holder in assigned.holders.iter().filter(|holder| **holder != checkpoints.machine.config.listen) {
+    for holder in
+        assigned.holders.iter().filter(|holder| **holder != checkpoints.machine.config.listen)
+    {
         match fetch(checkpoints, &holder.to_string(), name, file).await {
             Ok(()) => {
                 tracing::info!(checkpoint = %name, %holder, "fetched checkpoint");
@@ -135,8 +151,9 @@ async fn fetch(
     name: &CheckpointName,
     file: &CheckpointFile,
 ) -> Result<()> {
-    let mut peer =
-        PeerServiceClient::new(checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?);
+    let mut peer = PeerServiceClient::new(
+        checkpoints.machine.credentials.channel_to(holder, ExpectedPeer::AnyNode)?,
+    );
     let request = FetchCheckpointRequest { name: name.to_string(), digest: file.digest.clone() };
     let mut chunks = peer.fetch_checkpoint(request).await.map_err(rpc::remote_error)?.into_inner();
     let temp_file = checkpoints.store.temp_file()?;

@@ -1,7 +1,5 @@
-use super::format::{SectionKind, read_preamble, read_section, write_preamble, write_section};
-use super::store::describe;
-use super::writer::INDEX_BLOCKS;
-use super::*;
+use std::path::{Path, PathBuf};
+
 use bytes::Bytes;
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use dray_proto::internal::migrate_request::Message;
@@ -9,7 +7,11 @@ use dray_proto::internal::{
     BlockRun, CheckpointIndex, MigrateChunk, MigrateEnd, MigratePages, MigrateRequest, PageRun,
 };
 use prost::Message as _;
-use std::path::{Path, PathBuf};
+
+use super::format::{SectionKind, read_preamble, read_section, write_preamble, write_section};
+use super::store::describe;
+use super::writer::INDEX_BLOCKS;
+use super::*;
 
 fn subject() -> CheckpointSubject {
     let spec = serde_json::json!({
@@ -41,20 +43,27 @@ fn header(base: Option<&str>) -> CheckpointHeader {
 
 const TRAILER: CheckpointTrailer = CheckpointTrailer {
     at_ms: 5,
-    stats: CheckpointStats { memory_bytes: 1, content_bytes: 2, freeze_us: 3, took_us: 4, had_locks: false },
+    stats: CheckpointStats {
+        memory_bytes: 1,
+        content_bytes: 2,
+        freeze_us: 3,
+        took_us: 4,
+        had_locks: false,
+    },
 };
 
 fn noise(seed: u64, bytes: usize) -> Bytes {
     let mut state = seed;
     let next = std::iter::repeat_with(|| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state =
+            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         state.to_be_bytes()[0]
     });
     next.take(bytes).collect::<Vec<_>>().into()
 }
 
-/// Builds a migration stream of 200 pages and an archive. The first `changed` pages differ from those of
-/// `task(0)`.
+/// Builds a migration stream of 200 pages and an archive. The first `changed` pages differ from
+/// those of `task(0)`.
 fn task(changed: u64) -> Vec<MigrateRequest> {
     let memory = (0..200).map(|page| {
         let data = noise(if page < changed { 1000 + page } else { page }, 4096);
@@ -66,7 +75,9 @@ fn task(changed: u64) -> Vec<MigrateRequest> {
             checksum: 7,
         })
     });
-    let chunk = |data, last| Message::Chunk(MigrateChunk { archive: "files".into(), data, last, coding: 0 });
+    let chunk = |data, last| {
+        Message::Chunk(MigrateChunk { archive: "files".into(), data, last, coding: 0 })
+    };
     let archive = [chunk(noise(7, 1 << 20), false), chunk(Bytes::new(), true)];
     let end = Message::End(MigrateEnd { bytes: (200 << 12) + (1 << 20) });
     let messages = memory.chain(archive).chain([end]);
@@ -119,12 +130,18 @@ fn base_whose_index_names_missing_blocks_is_refused() {
         let index = CheckpointIndex { hashes: vec![7; 16].into(), blocks }.encode_to_vec();
         let mut file = std::fs::File::create(dir.path().join("a")).unwrap();
         write_preamble(&mut file).unwrap();
-        write_section(&mut file, SectionKind::Header, &serde_json::to_vec(&header(None)).unwrap()).unwrap();
-        write_section(&mut file, SectionKind::Index, &zstd::bulk::compress(&index, 1).unwrap()).unwrap();
-        write_section(&mut file, SectionKind::Trailer, &serde_json::to_vec(&TRAILER).unwrap()).unwrap();
+        write_section(&mut file, SectionKind::Header, &serde_json::to_vec(&header(None)).unwrap())
+            .unwrap();
+        write_section(&mut file, SectionKind::Index, &zstd::bulk::compress(&index, 1).unwrap())
+            .unwrap();
+        write_section(&mut file, SectionKind::Trailer, &serde_json::to_vec(&TRAILER).unwrap())
+            .unwrap();
         let mut base = CheckpointChain::open(&[dir.path().join("a")]).unwrap();
-        let next =
-            CheckpointWriter::create(&dir.path().join("b"), &header(Some("sha256:a")), Some(&mut base));
+        let next = CheckpointWriter::create(
+            &dir.path().join("b"),
+            &header(Some("sha256:a")),
+            Some(&mut base),
+        );
         assert!(format!("{:#}", next.err().unwrap()).contains("missing block"), "depth {depth}");
     }
 }
@@ -156,7 +173,8 @@ fn large_index_spans_sections() {
         let runs = vec![PageRun { first: page, count: 1 }];
         Message::Pages(MigratePages { process: 1, runs, data, coding: 0, checksum: 7 })
     });
-    let messages: Vec<_> = memory.map(|message| MigrateRequest { message: Some(message) }).collect();
+    let messages: Vec<_> =
+        memory.map(|message| MigrateRequest { message: Some(message) }).collect();
     write(&path("a"), &header(None), None, &messages);
     assert_eq!(sections(&path("a"), SectionKind::Index), 2);
     // An incremental checkpoint reuses the blocks of both index sections.
@@ -220,7 +238,11 @@ fn commit_new_never_overwrites_and_removes_temp_file() {
     for (digest, is_named) in [("sha256:a", true), ("sha256:b", false)] {
         let temp_file = store.temp_file().unwrap();
         std::fs::write(&temp_file, digest).unwrap();
-        assert_eq!(store.commit_new(&temp_file, &name, &file(digest)).is_ok(), is_named, "{digest}");
+        assert_eq!(
+            store.commit_new(&temp_file, &name, &file(digest)).is_ok(),
+            is_named,
+            "{digest}"
+        );
     }
     assert_eq!(store.list().unwrap(), [(name.clone(), "sha256:a".to_owned())].into());
     assert_eq!(std::fs::read_to_string(store.path(&name)).unwrap(), "sha256:a");
@@ -233,7 +255,8 @@ fn unsupported_format_error_names_both_versions() {
     let path = dir.path().join("old");
     let old = b"DRAYCKPT\x01\0\0\0sections";
     std::fs::write(&path, old).unwrap();
-    let refused = format!("{:#}", CheckpointChain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
+    let refused =
+        format!("{:#}", CheckpointChain::open(std::slice::from_ref(&path)).map(drop).unwrap_err());
     assert!(refused.contains("has format 1, and this agent supports only format 4"), "{refused}");
     assert_eq!(std::fs::read(&path).unwrap(), old);
 }

@@ -1,22 +1,25 @@
 //! Writes a migration stream to a checkpoint file.
 
-use super::blocks::{BlockIndex, BlockLocation, ContentType, encode_runs, hash, split_blocks};
-use super::format::{
-    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, ZSTD_LEVEL, write_preamble, write_section,
-};
-use super::reader::CheckpointChain;
-use super::store::create;
+use std::fs::File;
+use std::io::Write;
+use std::path::Path;
+
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use dray_proto::internal::migrate_request::Message;
 use dray_proto::internal::{CheckpointEntry, CheckpointIndex, Coding, MigrateRequest};
 use prost::Message as _;
-use std::fs::File;
-use std::io::Write;
-use std::path::Path;
 
-/// Target size of a checkpoint file's section of data blocks, in bytes. Blocks are never split, so a section
-/// may be slightly larger.
+use super::blocks::{BlockIndex, BlockLocation, ContentType, encode_runs, hash, split_blocks};
+use super::format::{
+    BLOCKS_MAX, CheckpointHeader, CheckpointTrailer, SectionKind, ZSTD_LEVEL, write_preamble,
+    write_section,
+};
+use super::reader::CheckpointChain;
+use super::store::create;
+
+/// Target size of a checkpoint file's section of data blocks, in bytes. Blocks are never split, so
+/// a section may be slightly larger.
 const BLOCKS_BYTES: usize = 1 << 20;
 /// Target size of a checkpoint file's recipe section (the migration messages to replay), in bytes.
 const RECIPE_BYTES: usize = 256 << 10;
@@ -36,8 +39,8 @@ pub struct CheckpointWriter {
 }
 
 impl CheckpointWriter {
-    /// Creates a checkpoint file at `path`, which must not exist. With a `base` checkpoint, the file is
-    /// incremental: only data blocks that the base lacks are stored.
+    /// Creates a checkpoint file at `path`, which must not exist. With a `base` checkpoint, the
+    /// file is incremental: only data blocks that the base lacks are stored.
     pub fn create(
         path: &Path,
         header: &CheckpointHeader,
@@ -61,7 +64,8 @@ impl CheckpointWriter {
         })
     }
 
-    /// Appends a message of the migration stream to the checkpoint. The payload must be uncompressed.
+    /// Appends a message of the migration stream to the checkpoint. The payload must be
+    /// uncompressed.
     pub fn put(&mut self, mut request: MigrateRequest) -> Result<()> {
         let blocks = match request.message.as_mut() {
             Some(Message::Pages(pages)) => {
@@ -90,8 +94,16 @@ impl CheckpointWriter {
         if self.recipe.len() >= RECIPE_BYTES { self.flush_recipe() } else { Ok(()) }
     }
 
-    fn content(&mut self, content: ContentType, coding: i32, data: &mut Bytes) -> Result<Vec<BlockLocation>> {
-        ensure!(coding == i32::from(Coding::Unspecified), "checkpoint payload must be uncompressed");
+    fn content(
+        &mut self,
+        content: ContentType,
+        coding: i32,
+        data: &mut Bytes,
+    ) -> Result<Vec<BlockLocation>> {
+        ensure!(
+            coding == i32::from(Coding::Unspecified),
+            "checkpoint payload must be uncompressed"
+        );
         let data = std::mem::take(data);
         self.content_bytes += data.len() as u64;
         split_blocks(content, &data).into_iter().map(|block| self.block(block)).collect()
@@ -169,5 +181,6 @@ impl CheckpointWriter {
 }
 
 fn compress(bytes: &[u8]) -> Result<Vec<u8>> {
-    zstd::bulk::compress(bytes, ZSTD_LEVEL).context("failed to compress a section of the checkpoint file")
+    zstd::bulk::compress(bytes, ZSTD_LEVEL)
+        .context("failed to compress a section of the checkpoint file")
 }

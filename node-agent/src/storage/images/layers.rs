@@ -1,27 +1,31 @@
-//! Downloads an image's missing layers in parallel, each from the first origin (node or registry) that
-//! delivers it intact.
+//! Downloads an image's missing layers in parallel, each from the first origin (node or registry)
+//! that delivers it intact.
 
-use super::progress::ProgressTracker;
-use super::registry::with_hint;
-use crate::files::PathContext as _;
-use crate::machine::{Machine, blocking};
-use crate::rpc::remote_error;
+use std::cmp::Reverse;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
-use dray_image::{Blob, Digest, Image, ImageDocuments, ImageIngest, ImageReference, IngestError, Layer};
+use dray_image::{
+    Blob, Digest, Image, ImageDocuments, ImageIngest, ImageReference, IngestError, Layer,
+};
 use dray_pki::connect::ExpectedPeer;
 use dray_proto::internal::DigestRequest;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_registry::Repository;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use std::cmp::Reverse;
-use std::io::ErrorKind;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::mpsc;
 use tonic::Code;
 use tonic::transport::Channel;
+
+use super::progress::ProgressTracker;
+use super::registry::with_hint;
+use crate::files::PathContext as _;
+use crate::machine::{Machine, blocking};
+use crate::rpc::remote_error;
 
 const MAX_PARALLEL_LAYERS: usize = 4;
 /// Maximum number of a layer's chunks buffered between the download and the disk.
@@ -38,7 +42,8 @@ pub(super) enum LayerOrigin {
 pub(super) struct Peer {
     address: String,
     client: NodeImageServiceClient<Channel>,
-    /// Set when the peer is unreachable, so that the remaining layers skip it instead of timing out again.
+    /// Set when the peer is unreachable, so that the remaining layers skip it instead of timing out
+    /// again.
     is_unreachable: AtomicBool,
 }
 
@@ -48,8 +53,8 @@ pub(super) struct ImageFetch<'f> {
     /// Layer sources, in the order they are tried.
     pub(super) origins: &'f [LayerOrigin],
     pub(super) progress: &'f ProgressTracker,
-    /// Whether to unpack the container image's layers. A node that only stores a spare copy of the image
-    /// skips unpacking to save disk space.
+    /// Whether to unpack the container image's layers. A node that only stores a spare copy of the
+    /// image skips unpacking to save disk space.
     pub(super) unpack: bool,
 }
 
@@ -59,8 +64,8 @@ enum LayerError {
     Unavailable(anyhow::Error),
     /// The downloaded data does not match the layer's digest or size.
     Corrupt(IngestError),
-    /// The problem is with this node or the image layer itself, so downloading from another node or registry
-    /// would not help.
+    /// The problem is with this node or the image layer itself, so downloading from another node or
+    /// registry would not help.
     Fatal(anyhow::Error),
 }
 
@@ -72,8 +77,10 @@ impl ImageFetch<'_> {
         image: &Image,
         documents: ImageDocuments,
     ) -> Result<()> {
-        let ingest = Arc::new(self.machine.blocking(|machine| Ok(machine.images.start_ingest()?)).await?);
-        let mut missing: Vec<&Layer> = image.layers.iter().filter(|layer| !ingest.has(&layer.blob)).collect();
+        let ingest =
+            Arc::new(self.machine.blocking(|machine| Ok(machine.images.start_ingest()?)).await?);
+        let mut missing: Vec<&Layer> =
+            image.layers.iter().filter(|layer| !ingest.has(&layer.blob)).collect();
         // Start the largest layer first, because it determines the total download time.
         missing.sort_by_key(|layer| (Reverse(layer.blob.size), &layer.blob.digest));
         missing.dedup();
@@ -98,16 +105,21 @@ impl ImageFetch<'_> {
 
     fn check_free_space(&self, blob_bytes: u64) -> Result<()> {
         let most = self.machine.limits.image.max_bytes;
-        ensure!(blob_bytes <= most, "image size exceeds the limit of {most} bytes (`limits.image`)");
+        ensure!(
+            blob_bytes <= most,
+            "image size exceeds the limit of {most} bytes (`limits.image`)"
+        );
         let root = self.machine.images.root();
         let reserve = &self.machine.limits.reserve;
         let free = reserve.free_bytes().failed_to("get the free space of", root)?;
-        // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower bound.
+        // Image metadata doesn't record a layer's unpacked size. Use the blob size as a lower
+        // bound.
         let needed = blob_bytes.saturating_mul(1 + u64::from(self.unpack));
         let free = free.saturating_sub(reserve.bytes);
         ensure!(
             needed <= free,
-            "not enough disk space: the image needs at least {} MiB, but {} has only {} MiB free beyond the reserve; {FREE_SPACE_HINT}",
+            "not enough disk space: the image needs at least {} MiB, but {} has only {} MiB free \
+             beyond the reserve; {FREE_SPACE_HINT}",
             needed.div_ceil(1 << 20),
             root.display(),
             free >> 20
@@ -138,7 +150,8 @@ impl ImageFetch<'_> {
                 }
                 Err(LayerError::Corrupt(error)) => {
                     anyhow!(
-                        "{what} failed verification twice: {error}; the layer is corrupt or was tampered with, so push it there again"
+                        "{what} failed verification twice: {error}; the layer is corrupt or was \
+                         tampered with, so push it there again"
                     )
                 }
             };
@@ -146,8 +159,8 @@ impl ImageFetch<'_> {
         Err(failure)
     }
 
-    /// Streams a layer from `origin` to a blocking thread that stores it. On cancellation, the thread sees a
-    /// truncated layer and deletes what it has written.
+    /// Streams a layer from `origin` to a blocking thread that stores it. On cancellation, the
+    /// thread sees a truncated layer and deletes what it has written.
     async fn attempt(
         &self,
         ingest: &Arc<ImageIngest>,
@@ -208,24 +221,32 @@ impl LayerOrigin {
     async fn open<'o>(&'o self, blob: &'o Blob) -> Result<BoxStream<'o, Result<Bytes>>> {
         match self {
             LayerOrigin::Node(peer) => peer.open(&blob.digest).await,
-            LayerOrigin::Registry(repository) => {
-                Ok(repository.blob(blob).map_err(|error| with_hint(repository.host(), error)).boxed())
-            }
+            LayerOrigin::Registry(repository) => Ok(repository
+                .blob(blob)
+                .map_err(|error| with_hint(repository.host(), error))
+                .boxed()),
         }
     }
 }
 
 impl Peer {
     pub(super) fn new(machine: &Machine, address: &str) -> Result<Peer> {
-        let client =
-            NodeImageServiceClient::new(machine.credentials.channel_to(address, ExpectedPeer::AnyNode)?);
+        let client = NodeImageServiceClient::new(
+            machine.credentials.channel_to(address, ExpectedPeer::AnyNode)?,
+        );
         Ok(Peer { address: address.into(), client, is_unreachable: AtomicBool::new(false) })
     }
 
     pub(super) async fn open(&self, digest: &Digest) -> Result<BoxStream<'static, Result<Bytes>>> {
-        ensure!(!self.is_unreachable.load(Ordering::Relaxed), "node {} is unreachable", self.address);
-        let answer = self.client.clone().fetch_blob(DigestRequest { digest: digest.to_string() }).await;
-        let is_unreachable = answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
+        ensure!(
+            !self.is_unreachable.load(Ordering::Relaxed),
+            "node {} is unreachable",
+            self.address
+        );
+        let answer =
+            self.client.clone().fetch_blob(DigestRequest { digest: digest.to_string() }).await;
+        let is_unreachable =
+            answer.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
         self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
         Ok(answer
             .map_err(remote_error)?

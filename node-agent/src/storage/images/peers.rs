@@ -1,13 +1,17 @@
 //! Fetches an image from another node, downloading only the layers that are missing locally.
 
+use anyhow::{Context as _, Result, ensure};
+use dray_image::{
+    Digest, ImageDocuments, ImageReference, MAX_DOCUMENT_BYTES, ManifestOrIndex, Platform,
+};
+use tokio_stream::StreamExt;
+
 use super::Images;
 use super::layers::{ImageFetch, LayerOrigin, Peer};
 use super::progress::ProgressTracker;
-use anyhow::{Context as _, Result, ensure};
-use dray_image::{Digest, ImageDocuments, ImageReference, MAX_DOCUMENT_BYTES, ManifestOrIndex, Platform};
-use tokio_stream::StreamExt;
 
-/// Fetches a container image from the agent at address `holder`. `reference` must include the image's digest.
+/// Fetches a container image from the agent at address `holder`. `reference` must include the
+/// image's digest.
 pub(super) async fn fetch(
     images: &Images,
     holder: &str,
@@ -27,9 +31,13 @@ pub(super) async fn fetch(
 /// Whether the container image is used by a task that is assigned or migrating to this node.
 fn is_used_locally(images: &Images, digest: &Digest) -> bool {
     let assignment = images.node.assignment();
-    let tasks =
-        assignment.tasks.values().chain(assignment.migrations.values().map(|migration| &migration.task));
-    tasks.flat_map(|task| &task.template.containers).any(|container| container.image.ends_with(digest.hex()))
+    let tasks = assignment
+        .tasks
+        .values()
+        .chain(assignment.migrations.values().map(|migration| &migration.task));
+    tasks
+        .flat_map(|task| &task.template.containers)
+        .any(|container| container.image.ends_with(digest.hex()))
 }
 
 async fn documents(peer: &Peer, digest: &Digest) -> Result<ImageDocuments> {
@@ -40,7 +48,8 @@ async fn documents(peer: &Peer, digest: &Digest) -> Result<ImageDocuments> {
         manifest = serde_json::from_slice(&document(peer, &chosen.digest, &mut documents).await?)?;
     }
     let config = manifest.config.context("image manifest has no config")?;
-    let platform: Platform = serde_json::from_slice(&document(peer, &config.digest, &mut documents).await?)?;
+    let platform: Platform =
+        serde_json::from_slice(&document(peer, &config.digest, &mut documents).await?)?;
     ensure!(
         platform.architecture == Platform::host().architecture,
         "image platform {platform} does not match this node's architecture"

@@ -1,10 +1,12 @@
-//! Progress of container image downloads and uploads on this node. Progress is never written to the Raft log.
+//! Progress of container image downloads and uploads on this node. Progress is never written to the
+//! Raft log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use dray_image::Digest;
 use dray_proto::v1::ImageProgress;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
-use std::sync::Arc;
 
 /// Download or upload progress of one container image. Cheap to clone.
 #[derive(Debug, Clone, Default)]

@@ -1,19 +1,21 @@
-//! Pulls an image at a user's request. A mirror or the registry resolves the reference; layers are downloaded
-//! from other nodes where possible.
+//! Pulls an image at a user's request. A mirror or the registry resolves the reference; layers are
+//! downloaded from other nodes where possible.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use dray_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
+use dray_proto::internal as wire;
+use dray_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
 
 use super::layers::{ImageFetch, LayerOrigin, Peer};
 use super::progress::ProgressTracker;
 use super::registry::{open, with_hint};
 use super::{GcGuard, Images, refresh};
-use anyhow::{Context as _, Result, anyhow, ensure};
-use dray_image::{Image, ImageDocuments, ImageReference, Platform, PlatformError};
-use dray_proto::internal as wire;
-use dray_registry::{FetchedManifest, RegistryError, Repository, TrustedKeys, similar_tags};
-use std::sync::Arc;
-use std::time::Duration;
 
-/// Grace period for an image pulled by digest. The cluster keeps such an image only while a workload uses it,
-/// and `clusterctl apply` may pull more images before it creates the workload.
+/// Grace period for an image pulled by digest. The cluster keeps such an image only while a
+/// workload uses it, and `clusterctl apply` may pull more images before it creates the workload.
 const UNUSED_DIGEST_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Timeout for listing a repository's tags to suggest similar ones in a "tag not found" error.
 const TAG_SUGGESTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,11 +35,14 @@ pub(crate) async fn pull(
     progress: &ProgressTracker,
 ) -> Result<wire::StoredImage> {
     let wanted = PullSpec::parse(request)?;
-    let reading = |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
+    let reading =
+        |source: &wire::Repository| Ok(Arc::new(open(source, progress)?.for_pull(&source.name)));
     let repositories = request.repositories.iter().map(reading).collect::<Result<Vec<_>>>()?;
     let (first, (image, documents)) = resolve_first(&repositories, &wanted, progress).await?;
-    let peers =
-        request.peers.iter().map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
+    let peers = request
+        .peers
+        .iter()
+        .map(|address| Peer::new(&images.machine, address).map(LayerOrigin::Node));
     let mut origins = peers.collect::<Result<Vec<_>>>()?;
     origins.extend(repositories.into_iter().skip(first).map(LayerOrigin::Registry));
     let reference = wanted.reference;
@@ -55,8 +60,11 @@ pub(crate) async fn pull(
 
     let mut unpacked_bytes = 0;
     for layer in &image.layers {
-        unpacked_bytes +=
-            images.machine.images.unpacked_bytes(&layer.diff_id).context("failed to measure a layer")?;
+        unpacked_bytes += images
+            .machine
+            .images
+            .unpacked_bytes(&layer.diff_id)
+            .context("failed to measure a layer")?;
     }
 
     Ok(wire::StoredImage {
@@ -81,7 +89,8 @@ impl PullSpec {
         );
         ensure!(
             platform == host || reference.digest().is_none(),
-            "--platform can't be combined with a digest: use the digest of the platform-specific image instead"
+            "--platform can't be combined with a digest: use the digest of the platform-specific \
+             image instead"
         );
         let own = request.repositories.last().and_then(|own| own.registry.as_ref());
         let pem = own.map(|own| &own.keys_pem).filter(|pem| !pem.is_empty());
@@ -90,8 +99,8 @@ impl PullSpec {
     }
 }
 
-/// Tries the mirrors, then the registry. Returns the index of the first repository that has the image, and
-/// the image's metadata.
+/// Tries the mirrors, then the registry. Returns the index of the first repository that has the
+/// image, and the image's metadata.
 async fn resolve_first(
     repositories: &[Arc<Repository>],
     wanted: &PullSpec,
@@ -107,8 +116,8 @@ async fn resolve_first(
     Ok((mirrors.len(), resolve(own, wanted).await.map_err(|error| with_hint(own.host(), error))?))
 }
 
-/// Fetches and verifies the image's manifest and config. A missing required signature fails here, before any
-/// layer is downloaded.
+/// Fetches and verifies the image's manifest and config. A missing required signature fails here,
+/// before any layer is downloaded.
 async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, ImageDocuments)> {
     let named = fetch_manifest(repository, wanted).await?;
     let chosen = match named.manifest.select_platform(&wanted.platform)? {
@@ -129,7 +138,8 @@ async fn resolve(repository: &Repository, wanted: &PullSpec) -> Result<(Image, I
     Ok((documents.image(wanted.reference.digest().unwrap_or(&chosen.digest))?, documents))
 }
 
-/// Fetches the manifest or index for a reference. If the tag is not found, the error may suggest similar tags.
+/// Fetches the manifest or index for a reference. If the tag is not found, the error may suggest
+/// similar tags.
 async fn fetch_manifest(repository: &Repository, wanted: &PullSpec) -> Result<FetchedManifest> {
     let reference = &wanted.reference;
     if let Some(digest) = reference.digest() {
@@ -151,13 +161,15 @@ async fn fetch_manifest(repository: &Repository, wanted: &PullSpec) -> Result<Fe
     })
 }
 
-/// Fetches a manifest's config blob, and checks that it describes a container image for this node's platform.
+/// Fetches a manifest's config blob, and checks that it describes a container image for this node's
+/// platform.
 async fn fetch_config(repository: &Repository, fetched: &FetchedManifest) -> Result<Vec<u8>> {
     let config = fetched.manifest.config.as_ref().context("image manifest has no config")?;
     let bytes = repository.document(&config.digest).await?;
     let platform = serde_json::from_slice::<Platform>(&bytes).ok();
-    let platform = platform
-        .with_context(|| format!("not a container image: config has media type {:?}", config.media_type))?;
+    let platform = platform.with_context(|| {
+        format!("not a container image: config has media type {:?}", config.media_type)
+    })?;
     let host = Platform::host();
     ensure!(
         platform.matches(&host),

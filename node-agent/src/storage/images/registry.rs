@@ -1,14 +1,16 @@
 //! Registry operations other than pull: login checks, search and push. Credentials arrive with the
 //! scheduler's request and are never stored.
 
-use super::progress::ProgressTracker;
-use crate::machine::Machine;
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result, anyhow};
 use dray_image::{Blob, Digest, ImageReference, PlatformError};
 use dray_proto::{internal as wire, v1};
 use dray_registry::{Login, RegistryClient, RegistryError, RegistrySettings, TrustedKeys};
 use futures::{StreamExt, TryStreamExt, stream};
-use std::sync::Arc;
+
+use super::progress::ProgressTracker;
+use crate::machine::Machine;
 
 const MAX_PARALLEL_UPLOADS: usize = 4;
 
@@ -28,7 +30,9 @@ pub(crate) async fn check(settings: &v1::RegistrySettings) -> Result<v1::LoginRe
     }
     match registry.check().await {
         Ok(asked) => Ok(v1::LoginRegistryResponse { auth_not_required: !asked }),
-        Err(error @ RegistryError::Denied(_)) => Err(anyhow!("{error}; check the username and password")),
+        Err(error @ RegistryError::Denied(_)) => {
+            Err(anyhow!("{error}; check the username and password"))
+        }
         Err(error) => Err(with_hint(&settings.host, error)),
     }
 }
@@ -43,7 +47,11 @@ pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<v1::Sear
         description: description.unwrap_or_default(),
     };
     let items = if request.tags {
-        let tags = registry.for_pull(&source.name).tags().await.map_err(|error| with_hint(&host, error))?;
+        let tags = registry
+            .for_pull(&source.name)
+            .tags()
+            .await
+            .map_err(|error| with_hint(&host, error))?;
         tags.iter().map(|tag| result(format!("{}:{tag}", source.name), None)).collect()
     } else {
         let found = registry.search(&source.name).await.map_err(|error| with_hint(&host, error))?;
@@ -52,8 +60,8 @@ pub(crate) async fn search(request: &wire::NodeSearchRequest) -> Result<v1::Sear
     Ok(v1::SearchImagesResponse { items })
 }
 
-/// Pushes an image to a registry. The manifest is uploaded last, so the tag never points to an incomplete
-/// image.
+/// Pushes an image to a registry. The manifest is uploaded last, so the tag never points to an
+/// incomplete image.
 pub(crate) async fn push(
     machine: &Machine,
     request: &wire::NodePushRequest,
@@ -68,8 +76,11 @@ pub(crate) async fn push(
     let manifest = tokio::fs::read(machine.images.blob_path(image.platform_manifest_digest()))
         .await
         .context("failed to read the image manifest")?;
-    let mut blobs: Vec<Blob> =
-        image.blobs().filter(|blob| blob.digest != *image.platform_manifest_digest()).cloned().collect();
+    let mut blobs: Vec<Blob> = image
+        .blobs()
+        .filter(|blob| blob.digest != *image.platform_manifest_digest())
+        .cloned()
+        .collect();
     blobs.sort_by(|a, b| a.digest.cmp(&b.digest));
     blobs.dedup();
     let size_bytes = blobs.iter().map(|blob| blob.size).sum();
@@ -78,7 +89,9 @@ pub(crate) async fn push(
         let file = machine.images.blob_path(&blob.digest);
         let progress = progress.clone();
         let digest = blob.digest.clone();
-        repository.push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes)).await
+        repository
+            .push_blob(&blob, &file, move |bytes| progress.set_transferred(&digest, bytes))
+            .await
     };
     let advised = |error| with_hint(repository.host(), error);
     let uploads = stream::iter(blobs).map(upload).buffer_unordered(MAX_PARALLEL_UPLOADS);
@@ -90,18 +103,24 @@ pub(crate) async fn push(
 }
 
 /// Creates a client for the registry that hosts `repository`.
-pub(super) fn open(repository: &wire::Repository, progress: &ProgressTracker) -> Result<RegistryClient> {
+pub(super) fn open(
+    repository: &wire::Repository,
+    progress: &ProgressTracker,
+) -> Result<RegistryClient> {
     let registry = repository.registry.as_ref().context("the request names no registry")?;
-    let settings =
-        RegistrySettings { default_port_only: repository.default_port_only, ..client_settings(registry) };
+    let settings = RegistrySettings {
+        default_port_only: repository.default_port_only,
+        ..client_settings(registry)
+    };
 
     let progress = progress.clone();
     Ok(RegistryClient::new(settings, Arc::new(move |text| progress.note(text)))?)
 }
 
 fn client_settings(settings: &v1::RegistrySettings) -> RegistrySettings {
-    let v1::RegistrySettings { host, username, password, authorities_pem, plain_http, proxy, .. } =
-        settings.clone();
+    let v1::RegistrySettings {
+        host, username, password, authorities_pem, plain_http, proxy, ..
+    } = settings.clone();
     let login = (!password.is_empty()).then_some(Login { username, password });
     RegistrySettings { host, login, authorities_pem, plain_http, proxy, default_port_only: false }
 }
@@ -117,11 +136,13 @@ pub(super) fn with_hint(host: &str, error: impl Into<anyhow::Error>) -> anyhow::
         Some(RegistryError::Untrusted(_)) => format!("specify its CA certificate with `{login} --authority FILE`"),
         Some(RegistryError::NotTls) => format!("allow plain HTTP with `{login} --plain-http`"),
 Some(RegistryError::Unreachable(_)) if host.starts_with("localhost") || host.starts_with("127.") => {
-"this address refers to the node itself; from a local cluster, reach your machine at the address of its default gateway".into()
+"this address refers to the node itself; from a local cluster, reach your machine at the address \
+ of its default gateway".into()
 }
         Some(RegistryError::Unreachable(_)) => {
             format!(
-                "configure a proxy or mirror with `{login}`, or import the image with `clusterctl image import FILE`"
+                "configure a proxy or mirror with `{login}`, or import the image with `clusterctl \
+                 image import FILE`"
             )
         }
         Some(RegistryError::Busy { .. } | RegistryError::Interrupted(_)) => "try again later".into(),

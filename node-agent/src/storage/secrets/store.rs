@@ -1,4 +1,5 @@
-//! Stores containers' secret and config values on a tmpfs that only the node's root user can access.
+//! Stores containers' secret and config values on a tmpfs that only the node's root user can
+//! access.
 //!
 //! ```text
 //! INSTANCE/CONTAINER/N                entry N of `files`, if it selects one key; mounted read-only
@@ -7,12 +8,16 @@
 //! INSTANCE/CONTAINER/cache/PIN        the scheduler's response for a source; written last
 //! ```
 //!
-//! `directories` is a second tmpfs, because CRIU can't dump an inotify watch on a bind-mounted file if the
-//! container also mounts a directory from the same tmpfs.
+//! `directories` is a second tmpfs, because CRIU can't dump an inotify watch on a bind-mounted file
+//! if the container also mounts a directory from the same tmpfs.
 
-use super::FetchedSecrets;
-use crate::files::PathContext as _;
-use crate::machine::private_dir;
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
 use anyhow::{Context as _, Result, ensure};
 use dray_linux::file::replace_file;
 use dray_linux::mount::is_mount_point;
@@ -23,12 +28,10 @@ use dray_proto::internal::SecretContent;
 use dray_runtime::{Mount, bind_shared, remove_tree};
 use prost::Message as _;
 use rustix::mount::{MountFlags, mount};
-use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{PermissionsExt as _, chown};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+
+use super::FetchedSecrets;
+use crate::files::PathContext as _;
+use crate::machine::private_dir;
 
 /// The plaintext values of each secret or config that a container refers to.
 pub(super) type SecretValues = BTreeMap<SecretRef, SecretContent>;
@@ -58,24 +61,28 @@ impl SecretStore {
         container: &Container,
         source: &SecretRef,
     ) -> Option<SecretContent> {
-        SecretContent::decode(fs::read(cache_file(&self.dir(id, container), source)).ok()?.as_slice()).ok()
+        SecretContent::decode(
+            fs::read(cache_file(&self.dir(id, container), source)).ok()?.as_slice(),
+        )
+        .ok()
     }
 
-    /// Whether a container's stored secret and config values differ from the versions that its spec refers
-    /// to. False if nothing is stored.
+    /// Whether a container's stored secret and config values differ from the versions that its spec
+    /// refers to. False if nothing is stored.
     pub(super) fn is_outdated(&self, id: &InstanceId, container: &Container) -> bool {
         let dir = self.dir(id, container);
         dir.exists() && container.sources().any(|source| !cache_file(&dir, source).exists())
     }
 
-    /// Writes a container's secret files, environment file and cache. Secret files with unchanged content are
-    /// left untouched.
+    /// Writes a container's secret files, environment file and cache. Secret files with unchanged
+    /// content are left untouched.
     pub(super) fn write(&self, fetched: &FetchedSecrets) -> Result<SecretMounts> {
         let FetchedSecrets { instance, container, root_id, contents } = fetched;
         ensure_tmpfs(&self.root)?;
         ensure_tmpfs(&self.directories)?;
         let dir = self.dir(instance, container);
-        // Clear the cache first, so that an interrupted write leaves the container marked as outdated.
+        // Clear the cache first, so that an interrupted write leaves the container marked as
+        // outdated.
         remove_tree(&dir.join("cache"))?;
         private_dir(&dir.join("cache"))?;
         let mut mounts = Vec::new();
@@ -105,20 +112,22 @@ impl SecretStore {
     }
 }
 
-/// Mounts a dedicated tmpfs at `dir`, because `run_dir` may be on disk or mounted `noexec`. The `noswap`
-/// option needs Linux 6.4.
+/// Mounts a dedicated tmpfs at `dir`, because `run_dir` may be on disk or mounted `noexec`. The
+/// `noswap` option needs Linux 6.4.
 fn ensure_tmpfs(dir: &Path) -> Result<()> {
     private_dir(dir)?;
     if is_mount_point(dir) {
         return Ok(());
     }
-    let with = |options| mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options);
+    let with = |options| {
+        mount("dray-secrets", dir, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, options)
+    };
     let mounted = with(c"mode=700,noswap").or_else(|_| with(c"mode=700"));
     mounted.failed_to("mount a tmpfs at", dir)
 }
 
-/// Returns the path at which a secret or config is cached. The file is named after the reference's `pin`, a
-/// hash of the secret's name, keys and values, so the path identifies the content.
+/// Returns the path at which a secret or config is cached. The file is named after the reference's
+/// `pin`, a hash of the secret's name, keys and values, so the path identifies the content.
 fn cache_file(dir: &Path, source: &SecretRef) -> PathBuf {
     dir.join("cache").join(format!("{:016x}", source.pin.unwrap_or_default()))
 }
@@ -154,8 +163,8 @@ impl Writer<'_> {
         if has_content(path, value) { Ok(()) } else { self.overwrite(path, value) }
     }
 
-    /// Writes one file per key of the secret or config. Each is replaced atomically, so a reader sees either
-    /// the old or the new content.
+    /// Writes one file per key of the secret or config. Each is replaced atomically, so a reader
+    /// sees either the old or the new content.
     fn write_directory(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(dir)?;
         self.set_owner_and_mode(dir, 0o755)?;

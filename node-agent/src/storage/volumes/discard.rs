@@ -1,13 +1,15 @@
 //! Deletes the volumes that the cluster has discarded, and reports their deletion to the leader.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use dray_model::VolumeDir;
+use dray_model::assignment::{Assignment, VolumeAction};
+
 use super::VolumeService;
 use crate::handle::{NodeHandle, publish};
 use crate::instance::{discard, local_volume};
 use crate::machine::Machine;
-use dray_model::VolumeDir;
-use dray_model::assignment::{Assignment, VolumeAction};
-use std::collections::BTreeSet;
-use std::time::Duration;
 
 /// Delay before retrying a failed volume deletion.
 const DISCARD_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -23,7 +25,8 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
 
         let mut gone = BTreeSet::new();
         let mut missed = false;
-        // Delete volumes only on an assignment from a leader: the persisted assignment may be stale.
+        // Delete volumes only on an assignment from a leader: the persisted assignment may be
+        // stale.
         let orders = assigned.volumes.iter().filter(|_| assigned.generation > 0);
         for (dir, _) in orders.filter(|(_, action)| **action == VolumeAction::Discard) {
             let name = dir.clone();
@@ -40,7 +43,10 @@ pub(super) async fn run(VolumeService { machine, node, discarded, .. }: &VolumeS
         for dir in assigned.volumes.keys().filter(|dir| is_unused_base(&assigned, dir)) {
             let node = node.clone();
             let dir = dir.clone();
-            missed |= machine.blocking(move |machine| mark_incomplete(machine, &node, &dir)).await.is_err();
+            missed |= machine
+                .blocking(move |machine| mark_incomplete(machine, &node, &dir))
+                .await
+                .is_err();
         }
         tokio::select! {
             // Cancel-safe: if the timer fires first, the next call still sees the change.

@@ -3,36 +3,44 @@
 //! An archive consists of [`MAGIC`], the length of the name list (2 bytes, little-endian), the
 //! newline-separated volume names, and one snapshot of all these volumes (see `snapshot.rs`).
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::{BufRead, Error, Read, Write};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use dray_model::{Epoch, VolumeDir, VolumeId};
+use dray_proto::internal::store_volume_request::Message;
+use dray_proto::internal::{
+    StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, StoredVolume,
+};
+use dray_proto::v1::Chunk;
+use dray_volume::{BlockReceiver, is_volume, sync_parent};
+use tokio_stream::StreamExt as _;
+use tokio_util::io::{StreamReader, SyncIoBridge};
+use tonic::{Status, Streaming};
+
 use super::snapshot::{Snapshotter, read_array, read_snapshot};
 use super::{VolumeService, is_volume_in_transfer, snapshot_input};
 use crate::instance::{LocalVolume, local_volume};
 use crate::machine::Machine;
 use crate::machine::volume_links::unshared;
 use crate::rpc::{self, ResponseSender, ResponseStream, chunk_writer, stream_from_thread};
-use anyhow::{Context as _, Result, ensure};
-use dray_model::{Epoch, VolumeDir, VolumeId};
-use dray_proto::internal::store_volume_request::Message;
-use dray_proto::internal::{StoreVolumeRequest, StoreVolumeResponse, StoreVolumeStart, StoredVolume};
-use dray_proto::v1::Chunk;
-use dray_volume::{BlockReceiver, is_volume, sync_parent};
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io::{BufRead, Error, Read, Write};
-use std::time::{Duration, Instant};
-use tokio_stream::StreamExt as _;
-use tokio_util::io::{StreamReader, SyncIoBridge};
-use tonic::{Status, Streaming};
 
 /// Identifies a volume archive and its format version.
 const MAGIC: [u8; 16] = *b"dray volumes v1\n";
 
-/// How long a volume export waits for a migration or checkpoint of the volume's task to finish. The client
-/// uses the same timeout.
+/// How long a volume export waits for a migration or checkpoint of the volume's task to finish. The
+/// client uses the same timeout.
 const TRANSFER_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Streams a point-in-time archive of volumes. `dirs` maps each name in the archive to its volume directory.
-pub(crate) fn export(volumes: VolumeService, dirs: BTreeMap<String, VolumeDir>) -> ResponseStream<Chunk> {
+/// Streams a point-in-time archive of volumes. `dirs` maps each name in the archive to its volume
+/// directory.
+pub(crate) fn export(
+    volumes: VolumeService,
+    dirs: BTreeMap<String, VolumeDir>,
+) -> ResponseStream<Chunk> {
     stream_from_thread(rpc::aborted, move |to| send(&volumes, &dirs, to))
 }
 
@@ -43,7 +51,8 @@ fn send(
 ) -> Result<()> {
     let machine = &volumes.machine;
     let started = Instant::now();
-    let is_busy = |dir| local_volume(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir);
+    let is_busy =
+        |dir| local_volume(machine, dir).is_mounted() && is_volume_in_transfer(volumes, dir);
     while dirs.values().any(is_busy) {
         ensure!(
             started.elapsed() < TRANSFER_WAIT_TIMEOUT && !to.is_closed(),
@@ -59,8 +68,8 @@ fn send(
         .values()
         .map(|dir| snapshot_input(volumes, dir, |local| local.track(&volumes.node).map(unshared)))
         .collect::<Result<_>>()?;
-    let mut snapshotter =
-        Snapshotter::open(inputs, &machine.limits.reserve)?.lifting_io_limits(machine, dirs.values().next());
+    let mut snapshotter = Snapshotter::open(inputs, &machine.limits.reserve)?
+        .lifting_io_limits(machine, dirs.values().next());
     let mut out = chunk_writer(to, |data| Ok(Chunk { data }));
     let names = dirs.keys().cloned().collect::<Vec<_>>().join("\n");
     let length = u16::try_from(names.len()).context("too many volumes for one archive")?;
@@ -83,7 +92,8 @@ pub(crate) async fn import(
         Err(status) => Err(Error::other(status.message().to_owned())),
     });
     let mut archive = SyncIoBridge::new(StreamReader::new(chunks));
-    let stored = volumes.machine.blocking(move |machine| store(machine, &start, &mut archive)).await;
+    let stored =
+        volumes.machine.blocking(move |machine| store(machine, &start, &mut archive)).await;
     let volumes = stored.map_err(rpc::invalid_argument)?;
     Ok(StoreVolumeResponse { volumes })
 }
@@ -97,7 +107,10 @@ fn store(
     let ids = read_ids(stream, start)?;
     let dir = |id| VolumeDir::new(id, start.created_ms, Epoch(0)).for_import(start.number);
     let locals: Vec<LocalVolume> = ids.iter().map(|id| local_volume(machine, &dir(id))).collect();
-    ensure!(!locals.iter().any(LocalVolume::exists), "the volumes of this import already exist on this node");
+    ensure!(
+        !locals.iter().any(LocalVolume::exists),
+        "the volumes of this import already exist on this node"
+    );
     let sizes = unpack(machine, &locals, start.max_bytes, stream);
     if sizes.is_err() {
         locals.iter().try_for_each(LocalVolume::remove)?;
@@ -129,15 +142,17 @@ fn read_ids(stream: &mut impl Read, start: &StoreVolumeStart) -> Result<Vec<Volu
         );
         names = vec![name];
     }
-    let ids =
-        names.iter().map(|name| format!("{task}/{name}").parse()).collect::<Result<Vec<VolumeId>, _>>()?;
+    let ids = names
+        .iter()
+        .map(|name| format!("{task}/{name}").parse())
+        .collect::<Result<Vec<VolumeId>, _>>()?;
     let distinct: BTreeSet<&str> = ids.iter().map(VolumeId::base_name).collect();
     ensure!(distinct.len() == ids.len(), "the archive contains a duplicate volume name");
     Ok(ids)
 }
 
-/// Writes the volume snapshot in an uploaded archive to new disk images, one per volume, and returns their
-/// sizes.
+/// Writes the volume snapshot in an uploaded archive to new disk images, one per volume, and
+/// returns their sizes.
 fn unpack(
     machine: &Machine,
     locals: &[LocalVolume],
@@ -157,7 +172,8 @@ fn unpack(
             is_volume(&local.incoming_image())?,
             "the archive does not contain a valid volume filesystem"
         );
-        fs::rename(local.incoming_image(), local.image()).context("failed to rename the volume image")?;
+        fs::rename(local.incoming_image(), local.image())
+            .context("failed to rename the volume image")?;
         sync_parent(&local.image())?;
         Ok(fs::metadata(local.image())?.len())
     };

@@ -1,10 +1,8 @@
-//! Stores replicas of other nodes' volumes. All volumes of a task (a consistency group) are replicated
-//! together.
+//! Stores replicas of other nodes' volumes. All volumes of a task (a consistency group) are
+//! replicated together.
 
-use super::VolumeService;
-use super::snapshot::read_snapshot;
-use crate::instance::local_volume;
-use crate::rpc::{self, ResponseSender, ResponseStream};
+use std::io::{BufRead, Write as _};
+
 use anyhow::{Context as _, Result, ensure};
 use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
 use dray_model::{NodeName, VolumeDir};
@@ -12,11 +10,15 @@ use dray_proto::internal::replicate_volume_request::Message;
 use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
 use dray_proto::internal::{ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
 use dray_volume::{LinkId, LocalReplica};
-use std::io::{BufRead, Write as _};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_util::io::{StreamReader, SyncIoBridge};
 use tonic::{Status, Streaming};
+
+use super::VolumeService;
+use super::snapshot::read_snapshot;
+use crate::instance::local_volume;
+use crate::rpc::{self, ResponseSender, ResponseStream};
 
 /// A volume replica that is assigned to this node.
 #[derive(Debug, Clone)]
@@ -27,8 +29,8 @@ struct AssignedReplica {
     link: Option<LinkId>,
 }
 
-/// Receives snapshots of a task's volumes (a consistency group) from the node that owns them and applies them
-/// to the local volume replicas, until that node closes the stream.
+/// Receives snapshots of a task's volumes (a consistency group) from the node that owns them and
+/// applies them to the local volume replicas, until that node closes the stream.
 pub(crate) async fn receive(
     volumes: VolumeService,
     source: NodeName,
@@ -43,8 +45,8 @@ pub(crate) async fn receive(
     let members = members.collect::<Result<Vec<_>, _>>()?;
     let mut assignment = volumes.node.watch_assignment();
     let watched = members.clone();
-    // Stop on reassignment: a partitioned source keeps sending even after a task on this node starts using
-    // the replica.
+    // Stop on reassignment: a partitioned source keeps sending even after a task on this node
+    // starts using the replica.
     let reassigned = async move {
         let has_changed = |now: &Assignment| {
             watched.iter().any(|one| assigned_size(now, &one.dir, &source) != Some(one.size_bytes))
@@ -73,9 +75,13 @@ fn assigned_replica(
     member: &ReplicaMember,
     source: &NodeName,
 ) -> Result<AssignedReplica, Status> {
-    let dir: VolumeDir = member.dir.parse().map_err(|_| Status::invalid_argument("invalid replica name"))?;
-    let unknown =
-        || Status::failed_precondition(format!("replica {dir} from {source} is not assigned to this node"));
+    let dir: VolumeDir =
+        member.dir.parse().map_err(|_| Status::invalid_argument("invalid replica name"))?;
+    let unknown = || {
+        Status::failed_precondition(format!(
+            "replica {dir} from {source} is not assigned to this node"
+        ))
+    };
     let size_bytes = assigned_size(assignment, &dir, source).ok_or_else(unknown)?;
     Ok(AssignedReplica {
         dir,
@@ -85,11 +91,13 @@ fn assigned_replica(
     })
 }
 
-/// Returns the size in bytes of a volume replica, or `None` if this node is not assigned to store it for the
-/// node `source`, or a migration is updating it.
+/// Returns the size in bytes of a volume replica, or `None` if this node is not assigned to store
+/// it for the node `source`, or a migration is updating it.
 fn assigned_size(assignment: &Assignment, dir: &VolumeDir, source: &NodeName) -> Option<u64> {
     match assignment.volumes.get(dir)? {
-        VolumeAction::Keep { from, size_bytes } if from == source && !assignment.migrates_into(dir) => {
+        VolumeAction::Keep { from, size_bytes }
+            if from == source && !assignment.migrates_into(dir) =>
+        {
             Some(*size_bytes)
         }
         _ => None,
@@ -103,7 +111,9 @@ fn receive_snapshots(
     responses: &ResponseSender<ReplicateVolumeResponse>,
 ) -> Result<()> {
     let machine = &volumes.machine;
-    let open = |one: &AssignedReplica| local_volume(machine, &one.dir).open_replica(machine, one.size_bytes);
+    let open = |one: &AssignedReplica| {
+        local_volume(machine, &one.dir).open_replica(machine, one.size_bytes)
+    };
     let mut group = members.iter().map(open).collect::<Result<Vec<_>>>()?;
     for replica in &group {
         respond(responses, ResponseMessage::HasSnapshot(replica.image().is_some()))?;
@@ -129,7 +139,10 @@ fn receive_snapshots(
         ensure!(members.iter().all(is_kept), "the replica is no longer assigned to this node");
         LocalReplica::commit(&mut group)?;
         let stored = |one: &AssignedReplica| {
-            (one.dir.clone(), ReplicationOutcome::Stored { at_ms, idle_generation: one.idle_generation })
+            (
+                one.dir.clone(),
+                ReplicationOutcome::Stored { at_ms, idle_generation: one.idle_generation },
+            )
         };
         // Publish all members at once, so that a single Raft log entry covers the whole group.
         volumes.replicated.send_modify(|outcomes| outcomes.extend(members.iter().map(stored)));
@@ -138,7 +151,10 @@ fn receive_snapshots(
     Ok(())
 }
 
-fn respond(responses: &ResponseSender<ReplicateVolumeResponse>, message: ResponseMessage) -> Result<()> {
+fn respond(
+    responses: &ResponseSender<ReplicateVolumeResponse>,
+    message: ResponseMessage,
+) -> Result<()> {
     let answer = ReplicateVolumeResponse { message: Some(message) };
     responses.blocking_send(Ok(answer)).context("the source has disconnected")
 }

@@ -1,28 +1,27 @@
-//! Sends snapshots of this node's volumes to the nodes that store their replicas, and reports failures. All
-//! volumes of a task (a consistency group) are snapshotted together.
+//! Sends snapshots of this node's volumes to the nodes that store their replicas, and reports
+//! failures. All volumes of a task (a consistency group) are snapshotted together.
 //!
 //! ```text
 //! connect -> replica's baseline -> snapshot -> committed -> wait -> snapshot -> ...
 //! ```
 //!
-//! When the task stops, its replication assignment changes, and a new connection sends one final snapshot.
+//! When the task stops, its replication assignment changes, and a new connection sends one final
+//! snapshot.
 
-use super::snapshot::{SnapshotInput, Snapshotter};
-use super::{VolumeService, is_volume_in_transfer, snapshot_input};
-use crate::instance::{local_volume, volume_dir};
-use crate::machine::Machine;
-use crate::rpc;
-use anyhow::{Context as _, Result, bail};
-use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
-use dray_model::{MigrationPhase, NodeName, VolumeDir};
-use dray_proto::internal::replicate_volume_request::Message;
-use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
-use dray_proto::internal::{ReplicaGroup, ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
+use dray_model::assignment::{Assignment, ReplicationOutcome, VolumeAction};
+use dray_model::{MigrationPhase, NodeName, VolumeDir};
+use dray_proto::internal::replicate_volume_request::Message;
+use dray_proto::internal::replicate_volume_response::Message as ResponseMessage;
+use dray_proto::internal::{
+    ReplicaGroup, ReplicaMember, ReplicateVolumeRequest, ReplicateVolumeResponse,
+};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -30,15 +29,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Streaming;
 
+use super::snapshot::{SnapshotInput, Snapshotter};
+use super::{VolumeService, is_volume_in_transfer, snapshot_input};
+use crate::instance::{local_volume, volume_dir};
+use crate::machine::Machine;
+use crate::rpc;
+
 /// Linear backoff step: the retry delay is this times the number of consecutive failures, up to
 /// [`RETRY_STEPS_MAX`] steps.
 const RETRY_STEP: Duration = Duration::from_secs(1);
 const RETRY_STEPS_MAX: u32 = 5;
-/// Number of consecutive volume replication failures before the error is reported to users. The first ones
-/// may only mean that the scheduler hasn't yet told the other node to store the replica.
+/// Number of consecutive volume replication failures before the error is reported to users. The
+/// first ones may only mean that the scheduler hasn't yet told the other node to store the replica.
 const FAILURES_TO_REPORT: u32 = 3;
-/// How often to check, while waiting for the next volume snapshot, that replication is still assigned and the
-/// volume is still available.
+/// How often to check, while waiting for the next volume snapshot, that replication is still
+/// assigned and the volume is still available.
 const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Where and how often to replicate one consistency group (all volumes of a task).
@@ -100,8 +105,8 @@ pub(super) async fn run(volumes: &VolumeService) {
     }
 }
 
-/// Collects the volume replications that the scheduler has assigned to this node, by consistency group (all
-/// volumes of a task).
+/// Collects the volume replications that the scheduler has assigned to this node, by consistency
+/// group (all volumes of a task).
 fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, ReplicationSpec> {
     let mut specs = BTreeMap::new();
     for (dir, action) in &assignment.volumes {
@@ -124,8 +129,13 @@ fn replication_specs(assignment: &Assignment) -> BTreeMap<VolumeDir, Replication
         }
 
         let interval = Duration::from_millis(*interval_ms);
-        let order =
-            ReplicationSpec { node: node.clone(), to: *to, interval, idle: *idle, members: Vec::new() };
+        let order = ReplicationSpec {
+            node: node.clone(),
+            to: *to,
+            interval,
+            idle: *idle,
+            members: Vec::new(),
+        };
         let member = ReplicatedVolume {
             dir: dir.clone(),
             replica: replica_dir.clone(),
@@ -186,12 +196,13 @@ impl Replicator {
         }
     }
 
-    /// Returns whether a volume snapshot has to wait because the volume's task is starting, stopping,
-    /// finishing a migration or being checkpointed.
+    /// Returns whether a volume snapshot has to wait because the volume's task is starting,
+    /// stopping, finishing a migration or being checkpointed.
     fn must_wait(&self, machine: &Machine) -> bool {
-        let is_mounted = self.spec.members.iter().any(|one| local_volume(machine, &one.dir).is_mounted());
-        let is_busy =
-            is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir) && !self.is_in_precopy();
+        let is_mounted =
+            self.spec.members.iter().any(|one| local_volume(machine, &one.dir).is_mounted());
+        let is_busy = is_volume_in_transfer(&self.volumes, &self.spec.members[0].dir)
+            && !self.is_in_precopy();
         !self.spec.idle && (!is_mounted || is_busy)
     }
 
@@ -221,8 +232,8 @@ impl Replicator {
         Ok((inputs, ReplicaGroup { members }))
     }
 
-    /// Connects to the volume replica's node and sends it volume snapshots for as long as possible. Returns
-    /// the delay before the next connection.
+    /// Connects to the volume replica's node and sends it volume snapshots for as long as possible.
+    /// Returns the delay before the next connection.
     async fn connect(&self) -> Result<Duration> {
         let machine = &self.volumes.machine;
         let order = &self.spec;
@@ -235,7 +246,9 @@ impl Replicator {
         let (inputs, group) = machine.blocking(move |machine| this.open_volumes(machine)).await?;
 
         let (to, messages) = mpsc::channel(4);
-        to.send(request(Message::Group(group))).await.context("failed to start the replication stream")?;
+        to.send(request(Message::Group(group)))
+            .await
+            .context("failed to start the replication stream")?;
         let answers = self
             .cancel
             .run_until_cancelled(peer.replicate_volume(ReceiverStream::new(messages)))
@@ -277,8 +290,8 @@ impl Replicator {
         Ok(snapshotter)
     }
 
-    /// Sends a volume snapshot at each replication interval over an open gRPC stream. Blocks, so it must run
-    /// on a worker thread.
+    /// Sends a volume snapshot at each replication interval over an open gRPC stream. Blocks, so it
+    /// must run on a worker thread.
     fn send_all(
         &self,
         machine: &Machine,
@@ -286,8 +299,11 @@ impl Replicator {
         to: &mpsc::Sender<ReplicateVolumeRequest>,
         responses: &mut Streaming<ReplicateVolumeResponse>,
     ) -> Result<()> {
-        let mut out =
-            rpc::cancelable_chunk_writer(to, |chunk| request(Message::Chunk(chunk)), self.cancel.clone());
+        let mut out = rpc::cancelable_chunk_writer(
+            to,
+            |chunk| request(Message::Chunk(chunk)),
+            self.cancel.clone(),
+        );
         loop {
             let started = Instant::now();
             let sent = snapshotter.send(&mut out, &|| !self.cancel.is_cancelled());
@@ -300,14 +316,17 @@ impl Replicator {
             sent?;
             snapshotter.confirm();
             self.record_success();
-            if self.spec.idle || !self.wait_for_next(machine, started) || !snapshotter.is_incremental() {
+            if self.spec.idle
+                || !self.wait_for_next(machine, started)
+                || !snapshotter.is_incremental()
+            {
                 return Ok(());
             }
         }
     }
 
-    /// Waits until the next volume snapshot is due. Returns `false` if replication is canceled meanwhile, or
-    /// has to pause and reconnect later.
+    /// Waits until the next volume snapshot is due. Returns `false` if replication is canceled
+    /// meanwhile, or has to pause and reconnect later.
     fn wait_for_next(&self, machine: &Machine, started: Instant) -> bool {
         loop {
             if self.cancel.is_cancelled() || self.must_wait(machine) {
@@ -318,16 +337,23 @@ impl Replicator {
             if started.elapsed() >= self.spec.interval * intervals {
                 return true;
             }
-            Handle::current()
-                .block_on(self.cancel.run_until_cancelled(tokio::time::sleep(VOLUME_POLL_INTERVAL)));
+            Handle::current().block_on(
+                self.cancel.run_until_cancelled(tokio::time::sleep(VOLUME_POLL_INTERVAL)),
+            );
         }
     }
 
-    fn next_response(&self, responses: &mut Streaming<ReplicateVolumeResponse>) -> Result<ResponseMessage> {
+    fn next_response(
+        &self,
+        responses: &mut Streaming<ReplicateVolumeResponse>,
+    ) -> Result<ResponseMessage> {
         // Cancel-safe: no further response is read after a cancellation.
-        let answer = Handle::current().block_on(self.cancel.run_until_cancelled(responses.message()));
+        let answer =
+            Handle::current().block_on(self.cancel.run_until_cancelled(responses.message()));
         let answer = answer.context("replication canceled")?.map_err(rpc::remote_error)?;
-        answer.and_then(|answer| answer.message).context("connection closed by the volume replica's node")
+        answer
+            .and_then(|answer| answer.message)
+            .context("connection closed by the volume replica's node")
     }
 }
 

@@ -1,49 +1,52 @@
-//! Point-in-time snapshots of all volumes of a task (a consistency group), taken while the task runs. Volume
-//! replicas, exports and backups are built from them.
+//! Point-in-time snapshots of all volumes of a task (a consistency group), taken while the task
+//! runs. Volume replicas, exports and backups are built from them.
 //!
 //! ```text
 //! pre-copy rounds (each at most half the last) -> freeze all -> spool the rest -> thaw all -> send the spool
 //! ```
 //!
-//! The task can't write while its volumes are frozen, so the freeze never waits for the reader: the remaining
-//! blocks go to a spool, which spills from memory to a temporary file when it grows large. However slow the
-//! reader is, the spool uses at most [`SPOOL_MEMORY_BYTES`] of memory, and a snapshot is at most about four
-//! times the size of the volumes.
+//! The task can't write while its volumes are frozen, so the freeze never waits for the reader: the
+//! remaining blocks go to a spool, which spills from memory to a temporary file when it grows
+//! large. However slow the reader is, the spool uses at most [`SPOOL_MEMORY_BYTES`] of memory, and
+//! a snapshot is at most about four times the size of the volumes.
 //!
-//! Format (little-endian): any number of rounds (see `dray_volume`), each preceded by its volume's index
-//! (4 bytes); then [`END_MARKER`] and the snapshot time in Unix milliseconds (8 bytes).
+//! Format (little-endian): any number of rounds (see `dray_volume`), each preceded by its volume's
+//! index (4 bytes); then [`END_MARKER`] and the snapshot time in Unix milliseconds (8 bytes).
 
-use crate::instance::{LocalVolume, UnlimitedIo, local_volume};
-use crate::machine::Machine;
-use crate::machine::volume_links::SenderGuard;
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
 use anyhow::{Context as _, Result, ensure};
 use dray_image::DiskReserve;
 use dray_linux::clock::unix_ms;
 use dray_model::VolumeDir;
 use dray_volume::{self as volume, BlockSender, ImageAtRest, VolumeFreezeGuard};
-use std::io::{self, Read, Seek, Write};
-use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use tempfile::SpooledTempFile;
 
-/// A volume snapshot stops copying blocks in advance, and freezes the volumes, when at most this many dirty
-/// bytes remain.
+use crate::instance::{LocalVolume, UnlimitedIo, local_volume};
+use crate::machine::Machine;
+use crate::machine::volume_links::SenderGuard;
+
+/// A volume snapshot stops copying blocks in advance, and freezes the volumes, when at most this
+/// many dirty bytes remain.
 const PRECOPY_THRESHOLD_BYTES: u64 = 16 << 20;
-/// Maximum bytes of frozen volumes' blocks to buffer in memory. Beyond that, the buffer spills to a temporary
-/// file.
+/// Maximum bytes of frozen volumes' blocks to buffer in memory. Beyond that, the buffer spills to a
+/// temporary file.
 const SPOOL_MEMORY_BYTES: usize = 32 << 20;
-/// Ends a volume snapshot stream. It is written after the last round of blocks, where the next volume index
-/// would be.
+/// Ends a volume snapshot stream. It is written after the last round of blocks, where the next
+/// volume index would be.
 const END_MARKER: u32 = u32::MAX;
 
 /// Takes snapshots of a group of volumes. Every snapshot after the first is incremental.
 pub(super) struct Snapshotter {
     members: Vec<Member>,
-    /// The disk that the frozen volumes' buffered blocks spill to if they outgrow the memory buffer.
+    /// The disk that the frozen volumes' buffered blocks spill to if they outgrow the memory
+    /// buffer.
     disk: DiskReserve,
-    /// Any one of the snapshotted volumes. It identifies the task whose I/O limits are lifted while the
-    /// volumes are frozen.
+    /// Any one of the snapshotted volumes. It identifies the task whose I/O limits are lifted while
+    /// the volumes are frozen.
     limited: Option<(Machine, LocalVolume)>,
 }
 
@@ -62,8 +65,8 @@ enum Member {
         input: SnapshotInput,
         size_bytes: u64,
     },
-    /// An unmounted volume. Its writes are not tracked, so it must stay unmodified and supports only one
-    /// snapshot.
+    /// An unmounted volume. Its writes are not tracked, so it must stay unmodified and supports
+    /// only one snapshot.
     AtRest {
         input: SnapshotInput,
         image: ImageAtRest,
@@ -76,10 +79,17 @@ impl Snapshotter {
         Ok(Snapshotter { members, disk: disk.clone(), limited: None })
     }
 
-    /// Lifts the I/O limits of the volume's task whenever a snapshot freezes its filesystems. Otherwise all
-    /// writers would wait for a rate-limited flush.
-    pub(super) fn lifting_io_limits(self, machine: &Machine, volume: Option<&VolumeDir>) -> Snapshotter {
-        Snapshotter { limited: volume.map(|dir| (machine.clone(), local_volume(machine, dir))), ..self }
+    /// Lifts the I/O limits of the volume's task whenever a snapshot freezes its filesystems.
+    /// Otherwise all writers would wait for a rate-limited flush.
+    pub(super) fn lifting_io_limits(
+        self,
+        machine: &Machine,
+        volume: Option<&VolumeDir>,
+    ) -> Snapshotter {
+        Snapshotter {
+            limited: volume.map(|dir| (machine.clone(), local_volume(machine, dir))),
+            ..self
+        }
     }
 
     /// Reads what the replicas already have.
@@ -100,8 +110,9 @@ impl Snapshotter {
         }
     }
 
-    /// Returns whether [`Snapshotter::send`] may be called again to send an incremental snapshot. False if a
-    /// volume is unmounted, or was resized and so may have been modified without write tracking.
+    /// Returns whether [`Snapshotter::send`] may be called again to send an incremental snapshot.
+    /// False if a volume is unmounted, or was resized and so may have been modified without write
+    /// tracking.
     pub(super) fn is_incremental(&self) -> bool {
         self.members.iter().all(|member| match member {
             Member::Mounted { input, size_bytes, .. } => {
@@ -111,8 +122,13 @@ impl Snapshotter {
         })
     }
 
-    /// Writes one snapshot of the volumes to `out`. After an error, the snapshotter must not be used again.
-    pub(super) fn send(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
+    /// Writes one snapshot of the volumes to `out`. After an error, the snapshotter must not be
+    /// used again.
+    pub(super) fn send(
+        &mut self,
+        out: &mut impl Write,
+        is_wanted: &dyn Fn() -> bool,
+    ) -> Result<()> {
         self.members.iter().try_for_each(Member::check_untouched)?;
         for (index, member) in (0_u32..).zip(&self.members) {
             if let Member::AtRest { image, .. } = member {
@@ -131,12 +147,13 @@ impl Snapshotter {
         Ok(out.flush()?)
     }
 
-    /// Sends the volumes' dirty blocks in rounds while the task keeps writing, for as long as each round is
-    /// at most half the size of the last.
+    /// Sends the volumes' dirty blocks in rounds while the task keeps writing, for as long as each
+    /// round is at most half the size of the last.
     fn precopy(&mut self, out: &mut impl Write, is_wanted: &dyn Fn() -> bool) -> Result<()> {
         let mut limit_bytes = u64::MAX;
         loop {
-            let pending = self.mounted().map(|(_, source, _)| source.pending()).sum::<Result<u64, _>>()?;
+            let pending =
+                self.mounted().map(|(_, source, _)| source.pending()).sum::<Result<u64, _>>()?;
             if pending <= PRECOPY_THRESHOLD_BYTES || pending > limit_bytes || !is_wanted() {
                 return Ok(());
             }
@@ -149,22 +166,26 @@ impl Snapshotter {
         }
     }
 
-    /// Freezes all volumes and copies their remaining dirty blocks to a buffer (the spool). Returns the
-    /// buffer and the snapshot time in Unix ms.
+    /// Freezes all volumes and copies their remaining dirty blocks to a buffer (the spool). Returns
+    /// the buffer and the snapshot time in Unix ms.
     ///
-    /// Freezing the volumes one by one still yields a consistent snapshot: a write to a frozen volume blocks,
-    /// so no write that depends on it can reach another volume.
+    /// Freezing the volumes one by one still yields a consistent snapshot: a write to a frozen
+    /// volume blocks, so no write that depends on it can reach another volume.
     fn spool_rest(&mut self) -> Result<(SpooledTempFile, u64)> {
         let dirs: Vec<PathBuf> = self.mounted().map(|(_, _, files)| files.clone()).collect();
         let disk = self.disk.clone();
-        let mut spool = Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
-        let unlimited = self.limited.as_ref().map(|(machine, local)| UnlimitedIo::for_volume(machine, local));
+        let mut spool =
+            Spool { file: tempfile::spooled_tempfile_in(SPOOL_MEMORY_BYTES, &disk.dir), disk };
+        let unlimited =
+            self.limited.as_ref().map(|(machine, local)| UnlimitedIo::for_volume(machine, local));
         let _unlimited = unlimited.transpose()?;
         // Declared first, so that it is dropped after the thaw.
         let _guard = ThawGuard::start(&dirs)
             .context("failed to start the watchdog that thaws volumes if the agent dies")?;
-        let frozen =
-            dirs.iter().map(|dir| volume::freeze(dir)).collect::<Result<Vec<VolumeFreezeGuard>, _>>()?;
+        let frozen = dirs
+            .iter()
+            .map(|dir| volume::freeze(dir))
+            .collect::<Result<Vec<VolumeFreezeGuard>, _>>()?;
         let at_ms = unix_ms();
         for ((index, source, _), frozen) in self.mounted().zip(&frozen) {
             spool.write_all(&index.to_le_bytes())?;
@@ -185,8 +206,8 @@ impl Snapshotter {
     }
 }
 
-/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `take_round` reads one round
-/// of blocks for the volume with the given index.
+/// Reads exactly one snapshot of `count` volumes and returns the snapshot time. `take_round` reads
+/// one round of blocks for the volume with the given index.
 pub(super) fn read_snapshot<R: Read>(
     stream: &mut R,
     count: usize,
@@ -217,7 +238,11 @@ impl SnapshotInput {
 impl Member {
     fn open(mut input: SnapshotInput) -> Result<Member> {
         let Some(source) = input.source.take() else {
-            ensure!(input.image.exists(), "volume image not found on this node: {}", input.image.display());
+            ensure!(
+                input.image.exists(),
+                "volume image not found on this node: {}",
+                input.image.display()
+            );
             return Ok(Member::AtRest { image: ImageAtRest::open(&input.image)?, input });
         };
         Ok(Member::Mounted { source, size_bytes: input.image.metadata()?.len(), input })
@@ -251,20 +276,21 @@ impl Write for Spool {
     }
 }
 
-/// A watchdog process that thaws volumes if the agent dies while they are frozen. The kernel would otherwise
-/// leave them frozen and the task blocked.
+/// A watchdog process that thaws volumes if the agent dies while they are frozen. The kernel would
+/// otherwise leave them frozen and the task blocked.
 struct ThawGuard(Child);
 
 impl ThawGuard {
     fn start(dirs: &[PathBuf]) -> Result<ThawGuard> {
-        // stdin reaches EOF only after the agent's last thread has exited, so any in-flight freeze has
-        // completed by then.
+        // stdin reaches EOF only after the agent's last thread has exited, so any in-flight freeze
+        // has completed by then.
         const SCRIPT: &str =
             r#"command -v fsfreeze || exit; read -r _; for dir; do fsfreeze -u "$dir"; done"#;
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "dray-thaw-guard"]).args(dirs).process_group(0);
-        let mut guard =
-            ThawGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?);
+        let mut guard = ThawGuard(
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?,
+        );
         let ready = guard
             .0
             .stdout

@@ -1,11 +1,16 @@
 //! Measures volume usage and disk pressure on this node.
 //!
-//! A migration writes a little on the source: the CRIU log, and the journal of each volume that it freezes.
-//! The agent therefore keeps a ballast file, which it truncates when a task has to migrate off a full disk.
+//! A migration writes a little on the source: the CRIU log, and the journal of each volume that it
+//! freezes. The agent therefore keeps a ballast file, which it truncates when a task has to migrate
+//! off a full disk.
 
-use super::VolumeService;
-use crate::instance::local_volume;
-use crate::machine::Machine;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
 use dray_agent_core::disk::{ballast_bytes, is_under_pressure};
 use dray_model::assignment::Assignment;
 use dray_model::migration::Side;
@@ -13,12 +18,10 @@ use dray_proto::internal::MeasureVolumesResponse;
 use dray_proto::v1::VolumeUsage;
 use dray_volume::{usage, usage_at_rest};
 use rustix::fs::{FallocateFlags, fallocate};
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::sync::Arc;
-use std::time::Duration;
+
+use super::VolumeService;
+use crate::instance::local_volume;
+use crate::machine::Machine;
 
 /// Interval between checks of the disk's free space.
 const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,8 +30,9 @@ const PRESSURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesResponse {
     let measure = |dir: String| {
         let local = local_volume(machine, &dir.parse().ok()?);
-        let found =
-            usage(&local.image(), &local.mount_point()).or_else(|_| usage_at_rest(&local.image())).ok()?;
+        let found = usage(&local.image(), &local.mount_point())
+            .or_else(|_| usage_at_rest(&local.image()))
+            .ok()?;
         let usage = VolumeUsage {
             size_bytes: local.image().metadata().ok()?.len(),
             used_bytes: found.used_bytes,
@@ -41,16 +45,20 @@ pub(crate) fn measure(machine: &Machine, dirs: Vec<String>) -> MeasureVolumesRes
     MeasureVolumesResponse { usage: dirs.into_iter().filter_map(measure).collect() }
 }
 
-/// Publishes whether the node is under disk pressure, and maintains the ballast file, which reserves the disk
-/// space needed to migrate a task off a full disk. Runs until the agent exits.
-pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure, .. }: &VolumeService) {
-    let is_source = |assigned: &Assignment| assigned.migrations.values().any(|m| m.side == Side::Source);
+/// Publishes whether the node is under disk pressure, and maintains the ballast file, which
+/// reserves the disk space needed to migrate a task off a full disk. Runs until the agent exits.
+pub(super) async fn watch_pressure(
+    VolumeService { machine, node, disk_pressure, .. }: &VolumeService,
+) {
+    let is_source =
+        |assigned: &Assignment| assigned.migrations.values().any(|m| m.side == Side::Source);
     let mut assignment = node.watch_assignment();
     loop {
         let seen = assignment.borrow_and_update().clone();
         let is_task_leaving = is_source(&seen);
         let before = *disk_pressure.borrow();
-        let check = move |machine: &Machine| check_disk(machine, before == Some(true), is_task_leaving);
+        let check =
+            move |machine: &Machine| check_disk(machine, before == Some(true), is_task_leaving);
         match machine.blocking(check).await {
             Ok(now) if before != Some(now) => {
                 if now {
@@ -61,12 +69,12 @@ pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure,
             Ok(_) => {}
             Err(error) => tracing::debug!("failed to measure the disk's free space: {error:#}"),
         }
-        // The source learns of a migration before the target is prepared, so the ballast is freed before the
-        // source's first write.
-        // Under pressure, any change may have freed space.
+        // The source learns of a migration before the target is prepared, so the ballast is freed
+        // before the source's first write. Under pressure, any change may have freed space.
         let has_pressure = *disk_pressure.borrow() == Some(true);
-        let changed = assignment
-            .wait_for(|now| is_source(now) != is_task_leaving || (has_pressure && !Arc::ptr_eq(now, &seen)));
+        let changed = assignment.wait_for(|now| {
+            is_source(now) != is_task_leaving || (has_pressure && !Arc::ptr_eq(now, &seen))
+        });
         if let Ok(Err(_)) = tokio::time::timeout(PRESSURE_CHECK_INTERVAL, changed).await {
             return;
         }
@@ -74,7 +82,11 @@ pub(super) async fn watch_pressure(VolumeService { machine, node, disk_pressure,
 }
 
 /// Returns whether the disk is under pressure.
-fn check_disk(machine: &Machine, was_under_pressure: bool, is_task_leaving: bool) -> anyhow::Result<bool> {
+fn check_disk(
+    machine: &Machine,
+    was_under_pressure: bool,
+    is_task_leaving: bool,
+) -> anyhow::Result<bool> {
     let reserve = &machine.limits.reserve;
     let free_bytes = reserve.free_bytes()?;
     if let Some(bytes) = ballast_bytes(is_task_leaving, free_bytes, reserve.bytes)

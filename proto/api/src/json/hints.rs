@@ -1,13 +1,16 @@
-//! What to write instead of a field or value that a user knows from Kubernetes, Compose or an earlier Dray.
+//! What to write instead of a field or value that a user knows from Kubernetes, Compose or an
+//! earlier Dray.
 
-/// Hints for unsupported manifest fields. Each row has a manifest section, field names (separated by spaces),
-/// and what to write instead.
+/// Hints for unsupported manifest fields. Each row has a manifest section, field names (separated
+/// by spaces), and what to write instead.
 ///
-/// A section is the key of the enclosing mapping. All containers are `container`, and all probes are `probe`.
+/// A section is the key of the enclosing mapping. All containers are `container`, and all probes
+/// are `probe`.
 #[rustfmt::skip]
 const FIELDS: &[(&str, &str, &str)] = &[
     ("", "stringData", "use `data` for text, and `binaryData` for base64"),
-    ("", "type", "remove it, and rename a Kubernetes Secret's base64 `data` to `binaryData`: here, `data` is plain text"),
+    ("", "type", "remove it, and rename a Kubernetes Secret's base64 `data` to `binaryData`: \
+                  here, `data` is plain text"),
     ("", "immutable", UNSUPPORTED),
     ("", "volumes", VOLUMES),
     ("", "name labels", "move it into `metadata`"),
@@ -21,9 +24,11 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("spec", "progressDeadlineSeconds", "use `update: { progressDeadline: 10m }`"),
     ("spec", "mayBeMissing maxUnavailable minAvailable", "use `disruptionBudget: { maxUnavailable: 1 }`"),
     ("spec", "hosts extra_hosts", "use `hostAliases: { NAME: ADDRESS }`"),
-    ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` for placement"),
+    ("spec", "affinity", "use `sessionAffinity: clientIP` for connections, or `template.affinity` \
+                          for placement"),
     ("spec", "containers initContainers nodeSelector tolerations cpuBaseline", "move it into `spec.template`"),
-    ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: nginx }] }`"),
+    ("spec", CONTAINER_FIELDS, "move it into a container: `template: { containers: [{ image: \
+                                nginx }] }`"),
     ("spec", "volumes volumeClaimTemplates storage", VOLUMES),
     ("spec", "loadBalancerIP externalIPs", "use `floatingIP: ADDRESS`, from an IpPool"),
     ("ingress", "pathType", "remove it: every `path` is a prefix"),
@@ -52,7 +57,8 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("update", "maxUnavailable", "use `order: stopFirst` and `parallelism`"),
     ("update", "type strategy rollingUpdate", "use `order: stopFirst` and `parallelism`; without volumes, `order: startFirst` surges. Every update is a rolling update"),
     ("update", "monitor minReadySeconds", "use `minReady`, with a unit such as `10s`"),
-    ("update", "delay", "use `minReady: 10s`: the next task is replaced once the last one has been ready for that long"),
+    ("update", "delay", "use `minReady: 10s`: the next task is replaced once the last one has \
+                         been ready for that long"),
     ("update", "failure_action failureAction", "use `onFailure: rollback` or `pause`"),
     ("checkpoint", "every", "use `interval`"),
     ("job", "deadline activeDeadlineSeconds", "use `activeDeadline`, with a unit such as `1h`"),
@@ -72,36 +78,45 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("template", "nodeName", "label the node, and use `nodeSelector`"),
     ("template", "hostAliases", "use `spec.hostAliases: { NAME: ADDRESS }`"),
     ("template", "imagePullSecrets", "remove it, and run `clusterctl registry login`"),
-    ("template", "hostNetwork", "not supported; publish ports instead: `ports: [{ port: 80, publish: 8080 }]`"),
+    ("template", "hostNetwork", "not supported; publish ports instead: `ports: [{ port: 80, \
+                                 publish: 8080 }]`"),
     ("template", "serviceAccountName automountServiceAccountToken dnsPolicy", UNSUPPORTED),
     ("affinity", "nodeAffinity", "use `nodes: [{ require: \"zone in (a,b)\" }]`"),
     ("affinity", "podAffinity", "use `with: [WORKLOAD]`"),
     ("affinity", "podAntiAffinity", "use `awayFrom: [WORKLOAD]`"),
 
-    ("container", "health", "use `healthcheck`, or `readinessProbe` if a failure must not restart the container"),
+    ("container", "health", "use `healthcheck`, or `readinessProbe` if a failure must not restart \
+                             the container"),
     ("container", "live", "use `livenessProbe`"),
     ("container", "startupProbe", "use `startPeriod: 1m` in `healthcheck` or `livenessProbe`"),
     ("container", "awaited", "use `dependsOn: [NAME]` in the container that waits"),
     ("container", "pullPolicy pull_policy", "use `imagePullPolicy`"),
-    ("container", "limits", "use `resources.limits` for CPU and memory, or `ulimits.nofile`, `shmSize` and `ioLimits`"),
+    ("container", "limits", "use `resources.limits` for CPU and memory, or `ulimits.nofile`, \
+                             `shmSize` and `ioLimits`"),
     ("container", "security cap_add cap_drop read_only", "use `securityContext: { readOnlyRootFilesystem: true, capabilities: { add: [], drop: [] } }`"),
     ("container", "volumeMounts mounts storage", "use `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `files` for secrets and configs"),
-    ("container", "environment", "use `env: [{ name: A, value: b }, { name: C, secret: NAME/KEY }]`"),
-    ("container", "entrypoint", "use a list: `command: [sh, -c]`; Docker's command is `args: [...]`"),
+    ("container", "environment", "use `env: [{ name: A, value: b }, { name: C, secret: NAME/KEY \
+                                  }]`"),
+    ("container", "entrypoint", "use a list: `command: [sh, -c]`; Docker's command is `args: \
+                                 [...]`"),
     ("container", "port containerPort expose", "use `ports: [{ port: 80 }]`"),
     ("container", "restart", RESTART),
     ("container", "cpuBaseline", "move it into `spec.template`"),
     ("container", "allowRseq", "move it into `securityContext`"),
-    ("container", "restartPolicy", "list a sidecar in `containers`, after the main container; `template.restart` applies to all"),
-    ("container", "env_file envFrom", "list each variable: `env: [{ name: A, secret: NAME/KEY }]`, or `config: NAME/KEY`"),
+    ("container", "restartPolicy", "list a sidecar in `containers`, after the main container; \
+                                    `template.restart` applies to all"),
+    ("container", "env_file envFrom", "list each variable: `env: [{ name: A, secret: NAME/KEY \
+                                       }]`, or `config: NAME/KEY`"),
     ("container", "deploy", "use `spec.replicas`, `spec.update` and the container's `resources`"),
     ("container", "cpu memory mem_limit cpus", "use `resources: { limits: { memory: 256Mi, cpu: 500m } }`"),
     ("container", "stop_grace_period", "use `terminationGracePeriod` in `template`"),
     ("container", "extra_hosts", "use `spec.hostAliases: { NAME: ADDRESS }`"),
     ("container", "container_name", "use `name`"),
-    ("container", "networks", "remove it: all tasks share one network, and `spec.allowFrom` restricts access"),
+    ("container", "networks", "remove it: all tasks share one network, and `spec.allowFrom` \
+                               restricts access"),
     ("container", "logging terminationMessagePath terminationMessagePolicy", UNSUPPORTED),
-    ("container", "depends_on", "use `dependsOn: [NAME]` for sidecars; for other services, apply the Compose file itself"),
+    ("container", "depends_on", "use `dependsOn: [NAME]` for sidecars; for other services, apply \
+                                 the Compose file itself"),
     ("container", "postStart preStop post_start pre_stop", "use `lifecycle: { preStop: { exec: { command: [PROGRAM] } } }`, or `postStart`"),
     ("postStart", "httpGet", "use `http: { port: 8080, path: /started }`"),
     ("preStop", "httpGet", "use `http: { port: 8080, path: /quit }`"),
@@ -110,53 +125,69 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("securityContext", "dropCapabilities", "use `capabilities: { drop: [NAME] }`"),
     ("securityContext", "runAsUser runAsGroup runAsNonRoot", "use the container's `user: \"UID:GID\"`"),
     ("securityContext", "allowPrivilegeEscalation", "use `noNewPrivileges: true`"),
-    ("securityContext", "fsGroup", "not supported; set a volume's owner with `fromImage: true` or in an init container"),
+    ("securityContext", "fsGroup", "not supported; set a volume's owner with `fromImage: true` or \
+                                    in an init container"),
     ("securityContext", "seccompProfile", "remove it: every container has Dray's seccomp profile"),
-    ("securityContext", "privileged", "privileged containers are not supported; use `capabilities.add`"),
-    ("env", "valueFrom", "use `secret: NAME/KEY` or `config: NAME/KEY`; there is no `fieldRef`, but HOSTNAME is the task's name"),
+    ("securityContext", "privileged", "privileged containers are not supported; use \
+                                       `capabilities.add`"),
+    ("env", "valueFrom", "use `secret: NAME/KEY` or `config: NAME/KEY`; there is no `fieldRef`, \
+                          but HOSTNAME is the task's name"),
     ("ports", "containerPort targetPort target", "use `port` for the container's port, and `publish` for a port on the nodes"),
     ("ports", "hostPort nodePort published", "use `publish`"),
-    ("volumes", "type", "remove it; for other kinds of mounts, use the container's `tmpfs` or `hostPaths`"),
+    ("volumes", "type", "remove it; for other kinds of mounts, use the container's `tmpfs` or \
+                         `hostPaths`"),
     ("volumes", "copies", "use `replicas`"),
     ("volumes", "copyEvery", "use `replicationInterval`"),
     ("volumes", "persistentVolumeClaim storage", "use `size: 1Gi`; every task gets a persistent volume of its own"),
     ("volumes", "storageClassName accessModes", "remove it: every task gets a volume of its own on its node's disk, and `replicas: 2` replicates it"),
-    ("volumes", "source target path", "use `name` and `mountPath`; every task gets a volume of its own, which other tasks can't mount"),
-    ("volumes", "emptyDir", "use the container's `tmpfs: [{ mountPath: /tmp }]`; volumes can be shared by containers, but are persistent"),
+    ("volumes", "source target path", "use `name` and `mountPath`; every task gets a volume of \
+                                       its own, which other tasks can't mount"),
+    ("volumes", "emptyDir", "use the container's `tmpfs: [{ mountPath: /tmp }]`; volumes can be \
+                             shared by containers, but are persistent"),
     ("volumes", "subPath", "not supported; use one volume per directory"),
     ("volumes", "hostPath", "use the container's `hostPaths: [{ path: /srv, mountPath: /srv }]`"),
-    ("volumes", "configMap secret", "use the container's `files: [{ path: /etc/app, config: NAME }]`, or `secret: NAME`"),
+    ("volumes", "configMap secret", "use the container's `files: [{ path: /etc/app, config: NAME \
+                                     }]`, or `secret: NAME`"),
 
     ("probe", "httpGet", "use `http`"),
     ("probe", "tcpSocket", "use `tcp`"),
-    ("probe", "test command", "use `exec: { command: [sh, -c, 'pg_isready || exit 1'] }`, without `CMD` or `CMD-SHELL`"),
+    ("probe", "test command", "use `exec: { command: [sh, -c, 'pg_isready || exit 1'] }`, without \
+                               `CMD` or `CMD-SHELL`"),
     ("probe", "every period periodSeconds intervalSeconds", "use `interval`, with a unit such as `10s`"),
     ("probe", "timeoutSeconds", "use `timeout`, with a unit such as `2s`"),
     ("probe", "failures retries", "use `failureThreshold`"),
     ("probe", "starting start_period", "use `startPeriod`, with a unit such as `1m`"),
-    ("probe", "initialDelaySeconds", "use `startPeriod: 1m`: probing starts at once, but failures don't count for that long"),
+    ("probe", "initialDelaySeconds", "use `startPeriod: 1m`: probing starts at once, but failures \
+                                      don't count for that long"),
     ("probe", "successThreshold", "remove it: one success is enough"),
     ("http", "httpHeaders", "use `headers: { NAME: VALUE }`"),
 ];
 
 /// The fields of a container that users also try on the workload or its template.
-const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files tmpfs securityContext healthcheck readinessProbe livenessProbe lifecycle systemd";
+const CONTAINER_FIELDS: &str = "image command args env ports resources user workingDir files \
+                                tmpfs securityContext healthcheck readinessProbe livenessProbe \
+                                lifecycle systemd";
 
 const UNSUPPORTED: &str = "remove it: Dray has no such setting";
-const RESTART: &str = "use `restart: { mode: MODE }` in `template`, where MODE is always, onFailure or never";
-const VOLUMES: &str = "declare each volume in the container that mounts it: `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`";
+const RESTART: &str =
+    "use `restart: { mode: MODE }` in `template`, where MODE is always, onFailure or never";
+const VOLUMES: &str = "declare each volume in the container that mounts it: `volumes: [{ name: \
+                       data, mountPath: /data, size: 1Gi }]`";
 
-/// Hints for unsupported manifest values. Each row has a field, values (separated by spaces), and what to
-/// write instead.
+/// Hints for unsupported manifest values. Each row has a field, values (separated by spaces), and
+/// what to write instead.
 #[rustfmt::skip]
 const VALUES: &[(&str, &str, &str)] = &[
     ("kind", "Deployment StatefulSet ReplicaSet Pod", "use `apiVersion: dray/v1` and `kind: Workload`"),
-    ("kind", "DaemonSet", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: daemon`"),
+    ("kind", "DaemonSet", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: \
+                           daemon`"),
     ("kind", "Job", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: job`"),
     ("kind", "CronJob", "use `apiVersion: dray/v1` and `kind: Workload`, with `spec.type: cron`"),
     ("kind", "ConfigMap", "use `apiVersion: dray/v1` and `kind: Config`"),
-    ("kind", "Ingress", "put the routes into the workload: `ingress: [{ host: shop.example.com, port: 8080 }]`"),
-    ("kind", "Service", "remove this document: every workload has a service IP and a DNS name, and `publish` exposes a port"),
+    ("kind", "Ingress", "put the routes into the workload: `ingress: [{ host: shop.example.com, \
+                         port: 8080 }]`"),
+    ("kind", "Service", "remove this document: every workload has a service IP and a DNS name, \
+                         and `publish` exposes a port"),
     ("kind", "PersistentVolumeClaim PersistentVolume", VOLUMES),
     ("kind", "HorizontalPodAutoscaler", "use the workload's `spec.autoscaling`"),
     ("kind", "PodDisruptionBudget", "use the workload's `spec.disruptionBudget`"),
@@ -173,7 +204,8 @@ const EXAMPLES: &[&str] = &[
     "command: [sh, -c, 'echo hello']",
     "env: [{ name: TZ, value: UTC }]",
     "ports: [{ port: 80, publish: 8080 }]",
-    "volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `hostPaths: [{ path: /srv, mountPath: /srv }]",
+    "volumes: [{ name: data, mountPath: /data, size: 1Gi }]`, or `hostPaths: [{ path: /srv, \
+     mountPath: /srv }]",
     "tmpfs: [{ mountPath: /tmp }]",
     "restart: { mode: always }",
     "hostAliases: { db: 192.0.2.1 }",

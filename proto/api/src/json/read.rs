@@ -1,14 +1,17 @@
-//! Reads a message from a tree. Reports all unknown fields and wrong types at once, each with its path and position.
+//! Reads a message from a tree. Reports all unknown fields and wrong types at once, each with its
+//! path and position.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
+
+use base64::Engine as _;
+use dray_model::event::shorten;
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value};
 
 use super::{BASE64, hints, suggest};
 use crate::API_VERSION;
 use crate::descriptor::{DURATION, STRING_LIST, TIMESTAMP, is_object, is_required, value_names};
 use crate::tree::{Node, Position, Problem, Value as Tree};
-use base64::Engine as _;
-use dray_model::event::shorten;
-use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value};
-use std::collections::BTreeSet;
-use std::time::{Duration, UNIX_EPOCH};
 
 /// Maximum number of problems that are reported for one message.
 const PROBLEMS_MAX: usize = 100;
@@ -19,7 +22,8 @@ const LIST: &str = "a list: one `- item` per line, or [item, item]";
 /// Reads a message of the type `of`.
 ///
 /// # Errors
-/// Returns every problem, in the order of the input. No problem quotes the value of a string or bytes field.
+/// Returns every problem, in the order of the input. No problem quotes the value of a string or
+/// bytes field.
 pub fn read(node: &Node, of: &MessageDescriptor) -> Result<DynamicMessage, Vec<Problem>> {
     let mut reader = Reader { problems: Vec::new() };
     let message = reader.message(node, of, "");
@@ -31,7 +35,12 @@ struct Reader {
 }
 
 impl Reader {
-    fn message(&mut self, node: &Node, of: &MessageDescriptor, path: &str) -> Option<DynamicMessage> {
+    fn message(
+        &mut self,
+        node: &Node,
+        of: &MessageDescriptor,
+        path: &str,
+    ) -> Option<DynamicMessage> {
         let entries = self.entries(node, path)?;
         let known_problems = self.problems.len();
         let mut message = DynamicMessage::new(of.clone());
@@ -41,7 +50,9 @@ impl Reader {
                 // What `get` has printed can be applied again, even to a later release.
                 (Some(_), "status") if is_object(of) => {}
                 (Some(field), _) => self.field(&mut message, &field, value, &path),
-                (None, "apiVersion" | "kind") if is_object(of) => self.header(of, key, value, &path),
+                (None, "apiVersion" | "kind") if is_object(of) => {
+                    self.header(of, key, value, &path)
+                }
                 (None, _) => self.unknown_field(of, key, value, &path),
             }
         }
@@ -66,9 +77,11 @@ impl Reader {
     fn entries<'n>(&mut self, node: &'n Node, path: &str) -> Option<&'n [(String, Node)]> {
         let Tree::Map(entries) = &node.value else { return self.expected(MAPPING, node, path) };
         // In `{password:hunter2}`, the missing space makes the value a part of the key.
-        let is_confidential = matches!(path.rsplit('.').next(), Some("data" | "binaryData" | "settings"));
-        if let Some((_, value)) =
-            entries.iter().find(|(_, value)| is_confidential && matches!(value.value, Tree::Missing))
+        let is_confidential =
+            matches!(path.rsplit('.').next(), Some("data" | "binaryData" | "settings"));
+        if let Some((_, value)) = entries
+            .iter()
+            .find(|(_, value)| is_confidential && matches!(value.value, Tree::Missing))
         {
             self.report(
                 value.key_position,
@@ -105,13 +118,14 @@ impl Reader {
         self.hints_within(node, path);
     }
 
-    /// Reports the fields of Kubernetes and Compose inside an unknown field, so that users fix them in one attempt.
+    /// Reports the fields of Kubernetes and Compose inside an unknown field, so that users fix them
+    /// in one attempt.
     fn hints_within(&mut self, node: &Node, path: &str) {
         match &node.value {
             _ if self.problems.len() >= PROBLEMS_MAX => {}
-            Tree::List(items) => {
-                (0..).zip(items).for_each(|(i, item)| self.hints_within(item, &format!("{path}[{i}]")))
-            }
+            Tree::List(items) => (0..)
+                .zip(items)
+                .for_each(|(i, item)| self.hints_within(item, &format!("{path}[{i}]"))),
             Tree::Map(entries) => {
                 for (key, value) in entries {
                     let path = child(path, key);
@@ -125,7 +139,13 @@ impl Reader {
         }
     }
 
-    fn field(&mut self, message: &mut DynamicMessage, field: &FieldDescriptor, node: &Node, path: &str) {
+    fn field(
+        &mut self,
+        message: &mut DynamicMessage,
+        field: &FieldDescriptor,
+        node: &Node,
+        path: &str,
+    ) {
         let is_scalar = !field.is_list() && !matches!(field.kind(), Kind::Message(_));
         let value = match (&node.value, field.kind()) {
             (Tree::Null, _) => None,
@@ -137,10 +157,17 @@ impl Reader {
             (_, kind) => self.value(node, &kind, path),
         };
         let Some(value) = value else { return };
-        let rivals =
-            field.containing_oneof().map(|oneof| oneof.fields().collect::<Vec<_>>()).unwrap_or_default();
-        if let Some(other) = rivals.iter().find(|other| *other != field && message.has_field(other)) {
-            self.report(node.key_position, path, format!("can't be combined with `{}`", other.json_name()));
+        let rivals = field
+            .containing_oneof()
+            .map(|oneof| oneof.fields().collect::<Vec<_>>())
+            .unwrap_or_default();
+        if let Some(other) = rivals.iter().find(|other| *other != field && message.has_field(other))
+        {
+            self.report(
+                node.key_position,
+                path,
+                format!("can't be combined with `{}`", other.json_name()),
+            );
         }
         message.set_field(field, value);
     }
@@ -155,7 +182,9 @@ impl Reader {
 
     fn list(&mut self, node: &Node, kind: &Kind, path: &str) -> Option<Value> {
         let Tree::List(items) = &node.value else { return self.expected(LIST, node, path) };
-        let items = (0..).zip(items).filter_map(|(i, item)| self.value(item, kind, &format!("{path}[{i}]")));
+        let items = (0..)
+            .zip(items)
+            .filter_map(|(i, item)| self.value(item, kind, &format!("{path}[{i}]")));
         Some(Value::List(items.collect()))
     }
 
@@ -174,7 +203,8 @@ impl Reader {
             }
             (_, Tree::List(_) | Tree::Map(_)) => self.expected("a single value", node, path),
             (_, Tree::Missing | Tree::Null) => {
-                let advice = if *kind == Kind::String { "; use \"\" for an empty string" } else { "" };
+                let advice =
+                    if *kind == Kind::String { "; use \"\" for an empty string" } else { "" };
                 self.report(node.key_position, path, format!("missing value{advice}"));
                 None
             }
@@ -183,7 +213,11 @@ impl Reader {
 
     fn expected<T>(&mut self, shape: &str, node: &Node, path: &str) -> Option<T> {
         let example = hints::example(path).map(|example| format!("; for example `{example}`"));
-        self.report(node.position, path, format!("expected {shape}{}", example.unwrap_or_default()));
+        self.report(
+            node.position,
+            path,
+            format!("expected {shape}{}", example.unwrap_or_default()),
+        );
         None
     }
 
@@ -195,7 +229,8 @@ impl Reader {
     }
 }
 
-/// Returns the path of a mapping's entry. A key may be megabytes long, and is repeated in every path below it.
+/// Returns the path of a mapping's entry. A key may be megabytes long, and is repeated in every
+/// path below it.
 fn child(path: &str, key: &str) -> String {
     let key = &key[..key.floor_char_boundary(320)];
     if path.is_empty() { key.into() } else { format!("{path}.{key}") }
@@ -234,15 +269,19 @@ fn scalar(text: &str, kind: &Kind, path: &str) -> Result<Value, String> {
 fn time(text: &str, of: &MessageDescriptor) -> Result<Value, String> {
     let time: Duration = if of.full_name() == DURATION {
         // humantime panics on a sum of 2^64 seconds.
-        let is_small =
-            text.len() <= 64 && text.split(|c: char| !c.is_ascii_digit()).all(|digits| digits.len() <= 10);
+        let is_small = text.len() <= 64
+            && text.split(|c: char| !c.is_ascii_digit()).all(|digits| digits.len() <= 10);
         let parsed = is_small.then(|| humantime::parse_duration(text).ok()).flatten();
-        parsed
-            .ok_or_else(|| format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s"))?
+        parsed.ok_or_else(|| {
+            format!("invalid duration {text:?}: use a value such as 250ms, 10s or 1m 30s")
+        })?
     } else {
-        let time =
-            humantime::parse_rfc3339_weak(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-        time.ok_or_else(|| format!("invalid time {text:?}: use a value such as 2026-01-31T12:00:00Z"))?
+        let time = humantime::parse_rfc3339_weak(text)
+            .ok()
+            .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        time.ok_or_else(|| {
+            format!("invalid time {text:?}: use a value such as 2026-01-31T12:00:00Z")
+        })?
     };
     let mut message = DynamicMessage::new(of.clone());
     message.set_field_by_number(1, Value::I64(time.as_secs().try_into().unwrap_or(i64::MAX)));
@@ -252,7 +291,8 @@ fn time(text: &str, of: &MessageDescriptor) -> Result<Value, String> {
 
 /// Returns the problem with a value that is none of the `known` ones.
 pub(crate) fn unknown_value(path: &str, written: &str, known: &[&str]) -> String {
-    let advice = hints::for_value(path, written).map_or_else(|| suggestion(written, known), String::from);
+    let advice =
+        hints::for_value(path, written).map_or_else(|| suggestion(written, known), String::from);
     format!("unknown value {written:?}; {advice}")
 }
 

@@ -1,8 +1,9 @@
 //! Table-driven tests of invalid manifests and their error messages.
 
+use std::collections::BTreeSet;
+
 use super::*;
 use crate::json::Json;
-use std::collections::BTreeSet;
 
 const GOOD: &str = "\
 apiVersion: dray/v1
@@ -47,13 +48,21 @@ fn status_is_ignored() {
 #[test]
 fn healthcheck_can_be_disabled() {
     let workloads = load_text(&format!("{GOOD}        healthcheck: {{disable: true}}\n")).unwrap();
-    assert_eq!(workloads[0].spec.template.container().healthcheck, Some(dray_model::health::Health::Off));
+    assert_eq!(
+        workloads[0].spec.template.container().healthcheck,
+        Some(dray_model::health::Health::Off)
+    );
 }
 
-/// Invalid manifests: text to replace in `GOOD`, its replacement, and the expected first line of the error.
+/// Invalid manifests: text to replace in `GOOD`, its replacement, and the expected first line of
+/// the error.
 const INVALID_CASES: &[(&str, &str, &str)] = &[
     // Unknown and missing fields.
-    ("  replicas: 1", "  replcas: 1", "7:3: spec.replcas: unknown field; did you mean \"replicas\"?"),
+    (
+        "  replicas: 1",
+        "  replcas: 1",
+        "7:3: spec.replcas: unknown field; did you mean \"replicas\"?",
+    ),
     (
         "        image: redis:7",
         "        imge: redis:7",
@@ -62,15 +71,21 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
     (
         "    containers:",
         "    volumes: []\n    containers:",
-        "9:5: spec.template.volumes: unknown field; declare each volume in the container that mounts it: `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`",
+        "9:5: spec.template.volumes: unknown field; declare each volume in the container that \
+         mounts it: `volumes: [{ name: data, mountPath: /data, size: 1Gi }]`",
     ),
     (
         "{cpu: 500m, memory: 64Mi}",
         "{cpus: 1}",
-        "13:20: spec.template.containers[0].resources.limits.cpus: unknown field; did you mean \"cpu\"?",
+        "13:20: spec.template.containers[0].resources.limits.cpus: unknown field; did you mean \
+         \"cpu\"?",
     ),
     ("apiVersion: dray/v1\n", "", "1:1: apiVersion: missing required field"),
-    ("        image: redis:7\n", "", "10:9: spec.template.containers[0].image: missing required field"),
+    (
+        "        image: redis:7\n",
+        "",
+        "10:9: spec.template.containers[0].image: missing required field",
+    ),
     ("metadata:\n  name: redis", "metadata: {}", "3:1: metadata.name: missing required field"),
     ("  replicas: 1", "  replicas: 1\n  replicas: 2", "8:3: spec.replicas: duplicate field"),
     // Wrong types.
@@ -93,12 +108,14 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
     (
         "  template:",
         "  migration: {mode: lazy}\n  template:",
-        "8:21: spec.migration.mode: unknown value \"lazy\"; expected one of: auto, precopy, stopcopy, postcopy, never",
+        "8:21: spec.migration.mode: unknown value \"lazy\"; expected one of: auto, precopy, \
+         stopcopy, postcopy, never",
     ),
     (
         "      - name: main",
         "      - name: main\n        command: redis-server",
-        "11:18: spec.template.containers[0].command: expected a list: one `- item` per line, or [item, item]; for example `command: [sh, -c, 'echo hello']`",
+        "11:18: spec.template.containers[0].command: expected a list: one `- item` per line, or \
+         [item, item]; for example `command: [sh, -c, 'echo hello']`",
     ),
     (
         "      - name: main",
@@ -114,12 +131,14 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
     (
         "      - name: main",
         "      - name: main\n        healthcheck: {http: {port: 80, pth: /}}",
-        "11:40: spec.template.containers[0].healthcheck.http.pth: unknown field; did you mean \"path\"?",
+        "11:40: spec.template.containers[0].healthcheck.http.pth: unknown field; did you mean \
+         \"path\"?",
     ),
     (
         "      - name: main",
         "      - name: main\n        healthcheck: {tcp: {port: 70000}}",
-        "11:29: spec.template.containers[0].healthcheck.tcp.port: expected an integer from 0 to 65535",
+        "11:29: spec.template.containers[0].healthcheck.tcp.port: expected an integer from 0 to \
+         65535",
     ),
     (
         "      - name: main",
@@ -129,45 +148,62 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
     (
         "      - name: main",
         "      - name: main\n        livenessProbe: {interval: 5s}",
-        "11:9: spec.template.containers[0].livenessProbe: missing check type; set one of http, tcp, exec, grpc",
+        "11:9: spec.template.containers[0].livenessProbe: missing check type; set one of http, \
+         tcp, exec, grpc",
     ),
     (
         "      - name: main",
         "      - name: main\n        healthcheck: nope",
-        "11:22: spec.template.containers[0].healthcheck: expected a mapping: one `name: value` per line; for example `healthcheck: { tcp: { port: 8080 } }`, or `healthcheck: { disable: true }`",
+        "11:22: spec.template.containers[0].healthcheck: expected a mapping: one `name: value` \
+         per line; for example `healthcheck: { tcp: { port: 8080 } }`, or `healthcheck: { \
+         disable: true }`",
     ),
     (
         "      - name: main",
         "      - name: main\n        healthcheck: {tcp: {port: 80}, timeout: 1m}",
-        "11:40: spec.template.containers[0].healthcheck.timeout: 1m must not be longer than the interval (10s)",
+        "11:40: spec.template.containers[0].healthcheck.timeout: 1m must not be longer than the \
+         interval (10s)",
     ),
     // Validation errors.
-    ("apiVersion: dray/v1", "apiVersion: v1", "1:1: apiVersion: unsupported value \"v1\": must be dray/v1"),
-    ("  replicas: 1", "  replicas: 99999", "7:3: spec.replicas: 99999 exceeds the maximum of 10000"),
+    (
+        "apiVersion: dray/v1",
+        "apiVersion: v1",
+        "1:1: apiVersion: unsupported value \"v1\": must be dray/v1",
+    ),
+    (
+        "  replicas: 1",
+        "  replicas: 99999",
+        "7:3: spec.replicas: 99999 exceeds the maximum of 10000",
+    ),
     (
         "  name: redis",
         "  name: Redis",
-        "4:3: metadata.name: invalid name \"Redis\": must be 1 to 52 characters of a-z, 0-9 and '-', starting and ending with a letter or digit",
+        "4:3: metadata.name: invalid name \"Redis\": must be 1 to 52 characters of a-z, 0-9 and \
+         '-', starting and ending with a letter or digit",
     ),
     (
         "cpu: 500m",
         "cpu: lots",
-        "13:20: spec.template.containers[0].resources.limits.cpu: invalid CPU quantity \"lots\": use a value such as 250m, 1 or 1.5",
+        "13:20: spec.template.containers[0].resources.limits.cpu: invalid CPU quantity \"lots\": \
+         use a value such as 250m, 1 or 1.5",
     ),
     (
         "memory: 64Mi",
         "memory: 0",
-        "13:31: spec.template.containers[0].resources.limits.memory: 0 is out of range: use 4Mi to 64Ti",
+        "13:31: spec.template.containers[0].resources.limits.memory: 0 is out of range: use 4Mi \
+         to 64Ti",
     ),
     (
         "  template:",
         "  migration: {timeout: 5}\n  template:",
-        "8:24: spec.migration.timeout: invalid duration \"5\": use a value such as 250ms, 10s or 1m 30s",
+        "8:24: spec.migration.timeout: invalid duration \"5\": use a value such as 250ms, 10s or \
+         1m 30s",
     ),
     (
         "  name: redis",
         "  name: redis\n  labels: {a.b/c: \"x y\"}",
-        "5:12: metadata.labels.a.b/c: invalid label value \"x y\": must be at most 63 characters of a-z, A-Z, 0-9, '-', '_' and '.'",
+        "5:12: metadata.labels.a.b/c: invalid label value \"x y\": must be at most 63 characters \
+         of a-z, A-Z, 0-9, '-', '_' and '.'",
     ),
     (
         "      - name: main",
@@ -180,7 +216,11 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
         "\tcontainers:",
         "9:2: invalid YAML: tabs disallowed within this context (block indentation)",
     ),
-    ("metadata:", "metadata: *nope", "3:11: invalid YAML: while parsing node, found unknown anchor"),
+    (
+        "metadata:",
+        "metadata: *nope",
+        "3:11: invalid YAML: while parsing node, found unknown anchor",
+    ),
     (GOOD, "just text", "1:1: expected a mapping: one `name: value` per line"),
     (GOOD, "[1, 2]", "1:1: expected a mapping: one `name: value` per line"),
     (GOOD, "{", "1:1: invalid YAML: unclosed bracket '{'"),
@@ -190,7 +230,8 @@ const INVALID_CASES: &[(&str, &str, &str)] = &[
 fn errors_name_file_position_and_field() {
     let mismatch = |(line, with, expected): &(&str, &str, &str)| {
         let problems = load_text(&GOOD.replace(line, with)).expect_err(expected);
-        (problems.lines().next() != Some(expected)).then(|| format!("wanted {expected}\n   got {problems}"))
+        (problems.lines().next() != Some(expected))
+            .then(|| format!("wanted {expected}\n   got {problems}"))
     };
     let mismatches: Vec<String> = INVALID_CASES.iter().filter_map(mismatch).collect();
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
@@ -201,10 +242,12 @@ fn enum_values_are_case_insensitive() {
     let with = |values: &str| {
         load_text(&GOOD.replace("        resources:", &format!("{values}\n        resources:")))
     };
-    let canonical =
-        with("        imagePullPolicy: ifNotPresent\n        ports: [{name: a, port: 1, protocol: udp}]");
-    let kubernetes =
-        with("        imagePullPolicy: 'IfNotPresent'\n        ports: [{name: a, port: 1, protocol: UDP}]");
+    let canonical = with(
+        "        imagePullPolicy: ifNotPresent\n        ports: [{name: a, port: 1, protocol: udp}]",
+    );
+    let kubernetes = with(
+        "        imagePullPolicy: 'IfNotPresent'\n        ports: [{name: a, port: 1, protocol: UDP}]",
+    );
     assert_eq!(kubernetes.unwrap(), canonical.unwrap());
 }
 
@@ -259,7 +302,8 @@ fn guessed_container_fields_get_a_working_example() {
         ("lifecycle: {preStop: {sleep: {seconds: 5}}}", "`sleep: 5s`"),
         ("volumes: [{name: a, mountPath: /a, accessModes: []}]", "remove it"),
     ] {
-        let text = GOOD.replace("        resources:", &format!("        {guess}\n        resources:"));
+        let text =
+            GOOD.replace("        resources:", &format!("        {guess}\n        resources:"));
         let problems = load_text(&text).unwrap_err();
         assert!(problems.contains(advice), "no {advice} in\n{problems}");
     }
@@ -267,8 +311,7 @@ fn guessed_container_fields_get_a_working_example() {
 
 #[test]
 fn container_fields_on_the_workload_are_reported_together() {
-    let misplaced =
-        "  healthCheck: {}\n  environment: {}\n  deploy: {}\n  template:\n    restart: {}\n    health: {}";
+    let misplaced = "  healthCheck: {}\n  environment: {}\n  deploy: {}\n  template:\n    restart: {}\n    health: {}";
     let problems = load_text(&GOOD.replace("  template:", misplaced)).unwrap_err();
     for advice in [
         "spec.healthCheck: unknown field; move it into a container",
@@ -284,8 +327,10 @@ fn container_fields_on_the_workload_are_reported_together() {
 
 #[test]
 fn problems_in_init_containers_have_their_own_path() {
-    let text =
-        GOOD.replace("    containers:", "    initContainers: [{name: setup, image: ''}]\n    containers:");
+    let text = GOOD.replace(
+        "    containers:",
+        "    initContainers: [{name: setup, image: ''}]\n    containers:",
+    );
     let problems = load_text(&text.replace("redis:7", "''")).unwrap_err();
     assert!(problems.contains("9:36: spec.template.initContainers[0].image"), "{problems}");
     assert!(problems.contains("12:9: spec.template.containers[0].image"), "{problems}");
@@ -293,8 +338,9 @@ fn problems_in_init_containers_have_their_own_path() {
 
 #[test]
 fn rejects_yaml_bombs_quickly() {
-    let bomb: String =
-        (1..30).map(|i| format!("a{i}: &a{i} [{}]\n", vec![format!("*a{}", i - 1); 9].join(","))).collect();
+    let bomb: String = (1..30)
+        .map(|i| format!("a{i}: &a{i} [{}]\n", vec![format!("*a{}", i - 1); 9].join(",")))
+        .collect();
     let bomb = format!("a0: &a0 [x,x,x,x,x,x,x,x,x]\n{bomb}");
     let labels = "metadata:\n  name: redis\n  labels: {a: &x b, c: *x}";
     let started = std::time::Instant::now();
@@ -329,8 +375,8 @@ fn mappings(value: &serde_json::Value, place: &str) -> Vec<String> {
     }
 }
 
-/// The mutually exclusive check types of a probe. The manifest reference shows one and only mentions the
-/// others.
+/// The mutually exclusive check types of a probe. The manifest reference shows one and only
+/// mentions the others.
 const CHECKS: [&str; 6] = ["sleep", "http", "tcp", "exec", "grpc", "disable"];
 
 /// A field name that resembles no other.
@@ -342,7 +388,8 @@ fn reference() -> &'static str {
     after.split_once("```").unwrap().0
 }
 
-/// Adds an unknown field to each mapping, and takes the list of valid fields from the resulting error.
+/// Adds an unknown field to each mapping, and takes the list of valid fields from the resulting
+/// error.
 #[test]
 fn manifest_reference_covers_every_field() {
     // The first manifest is a service. The others show fields that services don't have.
@@ -350,29 +397,41 @@ fn manifest_reference_covers_every_field() {
     let manifests: Vec<serde_json::Value> =
         manifests.map(|manifest| serde_saphyr::from_str(manifest).unwrap()).collect();
     // These have the same fields as `containers` and `healthcheck`.
-    let is_repeat = |place: &str| ["/initContainers/", "Probe"].iter().any(|name| place.contains(name));
-    for (page, place) in
-        manifests.iter().flat_map(|page| mappings(page, "").into_iter().map(move |place| (page, place)))
+    let is_repeat =
+        |place: &str| ["/initContainers/", "Probe"].iter().any(|name| place.contains(name));
+    for (page, place) in manifests
+        .iter()
+        .flat_map(|page| mappings(page, "").into_iter().map(move |place| (page, place)))
     {
         if is_repeat(&place) {
             continue;
         }
-        // Combine the fields of all list items: an env var has only one of value, secret and config.
+        // Combine the fields of all list items: an env var has only one of value, secret and
+        // config.
         let list = place.rsplit_once('/').and_then(|(parent, _)| page.pointer(parent)?.as_array());
-        let all = manifests.iter().filter_map(|page| page.pointer(&place)).chain(list.into_iter().flatten());
+        let all = manifests
+            .iter()
+            .filter_map(|page| page.pointer(&place))
+            .chain(list.into_iter().flatten());
         let all = all.filter_map(serde_json::Value::as_object);
         let described: BTreeSet<&String> = all.flat_map(serde_json::Map::keys).collect();
         let mut other = page.clone();
         let fields = other.pointer_mut(&place).and_then(serde_json::Value::as_object_mut).unwrap();
-        fields.insert(UNKNOWN.into(), fields.values().next().cloned().unwrap_or_else(|| "?".into()));
+        fields
+            .insert(UNKNOWN.into(), fields.values().next().cloned().unwrap_or_else(|| "?".into()));
         let problems = load_text(&other.to_string()).err().unwrap_or_default();
         // Labels and counted resources may have any name.
-        let Some((_, known)) = problems.split_once("unknown field; expected one of: ") else { continue };
+        let Some((_, known)) = problems.split_once("unknown field; expected one of: ") else {
+            continue;
+        };
         let has = |field: &str| described.iter().any(|known| *known == field);
         let asks = CHECKS.iter().any(|check| has(check));
         for field in known.split(", ").filter(|field| !asks || !CHECKS.contains(field)) {
             // Users don't write these; `get -o yaml` adds them.
-            assert!(has(field) || ["status", "etag", "createdAt"].contains(&field), "{place} lacks {field}");
+            assert!(
+                has(field) || ["status", "etag", "createdAt"].contains(&field),
+                "{place} lacks {field}"
+            );
         }
     }
 }
@@ -398,8 +457,9 @@ fn manifest_reference_shows_defaults() {
     let small = "{apiVersion: dray/v1, kind: Workload, metadata: {name: redis}, spec: {template: \
         {containers: [{image: 'redis:7'}]}}}";
     let small = load_text(small).unwrap().remove(0);
-    let json =
-        |workload: CheckedWorkload| serde_json::to_value(Json::of(&spec::write(workload.spec))).unwrap();
+    let json = |workload: CheckedWorkload| {
+        serde_json::to_value(Json::of(&spec::write(workload.spec))).unwrap()
+    };
     check(&json(small), &json(shown), "");
 }
 
@@ -413,9 +473,10 @@ fn errors_never_leak_secret_values() {
         ("binaryData: {a: hunter2}", "binaryData.a: invalid base64"),
         ("data: {a: hunter2}\nbinaryData: {a: AAAA}", "binaryData.a: key is also set in `data`"),
     ] {
-        let message =
-            load_text(&format!("apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\n{body}\n"))
-                .unwrap_err();
+        let message = load_text(&format!(
+            "apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\n{body}\n"
+        ))
+        .unwrap_err();
         assert!(message.contains(problem) && !message.contains("hunter2"), "{message}");
     }
 }
@@ -432,7 +493,8 @@ fn huge_inputs_are_refused_early() {
 #[test]
 fn typos_do_not_echo_secret_values() {
     for data in ["{key:hunter2}", "{key: a,hunter2}"] {
-        let text = format!("apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\ndata: {data}\n");
+        let text =
+            format!("apiVersion: dray/v1\nkind: Secret\nmetadata: {{name: a}}\ndata: {data}\n");
         let error = load_text(&text).unwrap_err();
         assert!(error.contains("data: missing value") && !error.contains("hunter2"), "{error}");
     }

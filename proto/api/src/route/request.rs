@@ -1,14 +1,16 @@
-//! Merges the path, the query string and the body of an HTTP request into one tree, and reads the message from it.
+//! Merges the path, the query string and the body of an HTTP request into one tree, and reads the
+//! message from it.
 
-use super::{Captures, Input, Route, START, nested};
-use crate::json;
-use crate::tree::{self, Node, Problem, Value as Tree};
 use dray_model::ids::is_label;
 use dray_model::namespace;
 use dray_model::validate::Violation;
 use dray_proto::convert::ValidationError;
 use percent_encoding::percent_decode_str;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
+
+use super::{Captures, Input, Route, START, nested};
+use crate::json;
+use crate::tree::{self, Node, Problem, Value as Tree};
 
 /// Maximum number of parameters in a query string.
 const PARAMETERS_MAX: usize = 1000;
@@ -17,7 +19,8 @@ impl Route {
     /// Builds the call's first or only message. `query` is percent-encoded.
     ///
     /// # Errors
-    /// Names the fields that are unknown, missing, of the wrong type, or set to two different values.
+    /// Names the fields that are unknown, missing, of the wrong type, or set to two different
+    /// values.
     pub fn request(
         &self,
         path: &Captures,
@@ -25,14 +28,25 @@ impl Route {
         body: &str,
     ) -> Result<DynamicMessage, ValidationError> {
         let mut root = self.body_tree(body)?;
-        for (i, pair) in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()).enumerate() {
+        for (i, pair) in
+            query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()).enumerate()
+        {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let (name, value) = (decode(name, name)?, decode(name, value)?);
             if i == PARAMETERS_MAX {
-                return Err(ValidationError::field(&name, "the query string has too many parameters"));
+                return Err(ValidationError::field(
+                    &name,
+                    "the query string has too many parameters",
+                ));
             }
-            if self.body_field().is_some_and(|field| name.split('.').next() == Some(field.json_name())) {
-                return Err(ValidationError::field(&name, "must be in the body, not in the query string"));
+            if self
+                .body_field()
+                .is_some_and(|field| name.split('.').next() == Some(field.json_name()))
+            {
+                return Err(ValidationError::field(
+                    &name,
+                    "must be in the body, not in the query string",
+                ));
             }
             set(&mut root, &self.message, &name, &value)?;
         }
@@ -71,18 +85,20 @@ impl Route {
                 return set(root, &self.message, "namespace", name);
             }
             let own = format!("namespace={name}");
-            edit(root, "filter", |filter| if filter.is_empty() { own } else { format!("{own},{filter}") });
+            edit(
+                root,
+                "filter",
+                |filter| if filter.is_empty() { own } else { format!("{own},{filter}") },
+            );
             return Ok(());
         };
         let full = namespace::qualify(&value, name);
         if namespace::of(&full) != name {
             return Err(ValidationError::field(field, format!("is not in the namespace {name}")));
         }
-        edit(
-            root,
-            field,
-            |given| if given.is_empty() { full.clone() } else { namespace::qualify(given, name) },
-        );
+        edit(root, field, |given| {
+            if given.is_empty() { full.clone() } else { namespace::qualify(given, name) }
+        });
         if let Some(metadata) = field.strip_suffix(".name") {
             set(root, &self.message, &format!("{metadata}.namespace"), name)?;
         }
@@ -97,8 +113,9 @@ impl Route {
                 return Ok(parse(body)?.unwrap_or_else(empty));
             }
         };
-        let node =
-            node.ok_or_else(|| ValidationError::field(field.json_name(), "the request's body is empty"))?;
+        let node = node.ok_or_else(|| {
+            ValidationError::field(field.json_name(), "the request's body is empty")
+        })?;
         Ok(Node::new(Tree::Map(vec![(field.json_name().into(), node)])))
     }
 }
@@ -121,8 +138,14 @@ fn parse(text: &str) -> Result<Option<Node>, ValidationError> {
     }
 }
 
-/// Sets a field such as `size.rows`, or appends to it if it is a list. Unknown fields are left to [`json::read`].
-fn set(root: &mut Node, of: &MessageDescriptor, name: &str, text: &str) -> Result<(), ValidationError> {
+/// Sets a field such as `size.rows`, or appends to it if it is a list. Unknown fields are left to
+/// [`json::read`].
+fn set(
+    root: &mut Node,
+    of: &MessageDescriptor,
+    name: &str,
+    text: &str,
+) -> Result<(), ValidationError> {
     let (keys, field) = resolve(of, name);
     let is_list = field.as_ref().is_some_and(FieldDescriptor::is_list);
     let is_flag = text.is_empty() && field.is_some_and(|field| field.kind() == Kind::Bool);
@@ -145,7 +168,8 @@ fn set(root: &mut Node, of: &MessageDescriptor, name: &str, text: &str) -> Resul
     Ok(())
 }
 
-/// Replaces the text of a field. One that isn't set is empty, and one of the wrong type is left to [`json::read`].
+/// Replaces the text of a field. One that isn't set is empty, and one of the wrong type is left to
+/// [`json::read`].
 fn edit(root: &mut Node, name: &str, change: impl FnOnce(&str) -> String) {
     let Some(node) = name.split('.').try_fold(root, entry) else { return };
     if !matches!(node.value, Tree::List(_) | Tree::Map(_)) {
@@ -153,7 +177,8 @@ fn edit(root: &mut Node, name: &str, change: impl FnOnce(&str) -> String) {
     }
 }
 
-/// Splits a name into the keys that lead to its value, and returns the field there. A map's keys may contain dots.
+/// Splits a name into the keys that lead to its value, and returns the field there. A map's keys
+/// may contain dots.
 fn resolve<'n>(of: &MessageDescriptor, name: &'n str) -> (Vec<&'n str>, Option<FieldDescriptor>) {
     let Some((first, rest)) = name.split_once('.') else {
         return (vec![name], of.get_field_by_json_name(name));

@@ -1,11 +1,13 @@
 //! Reads the comments of the `.proto` files.
 
-use crate::descriptor;
-use prost_reflect::{
-    DescriptorPool, EnumDescriptor, EnumValueDescriptor, FieldDescriptor, FileDescriptor, MessageDescriptor,
-    MethodDescriptor, ServiceDescriptor,
-};
 use std::sync::LazyLock;
+
+use prost_reflect::{
+    DescriptorPool, EnumDescriptor, EnumValueDescriptor, FieldDescriptor, FileDescriptor,
+    MessageDescriptor, MethodDescriptor, ServiceDescriptor,
+};
+
+use crate::descriptor;
 
 /// The descriptors of the public API, with their comments.
 pub(super) static POOL: LazyLock<DescriptorPool> =
@@ -38,9 +40,11 @@ commented!(
 /// Looks the file up by name, so that descriptors from the pool without comments work too.
 fn comment_at(file: &FileDescriptor, path: &[i32]) -> String {
     let file = POOL.get_file_by_name(file.name()).expect("both pools have the same files");
-    let mut locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
-    let text =
-        locations.find(|location| location.path == path).map_or("", |location| location.leading_comments());
+    let mut locations =
+        file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
+    let text = locations
+        .find(|location| location.path == path)
+        .map_or("", |location| location.leading_comments());
     with_json_names(&text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
@@ -50,7 +54,9 @@ pub(super) fn with_json_names(text: &str) -> String {
         let field = POOL.all_messages().find_map(|message| message.get_field_by_name(code));
         field.map_or_else(|| code.to_owned(), |field| field.json_name().to_owned())
     };
-    let parts =
-        text.split('`').enumerate().map(|(i, part)| if i % 2 == 1 { json_name(part) } else { part.into() });
+    let parts = text
+        .split('`')
+        .enumerate()
+        .map(|(i, part)| if i % 2 == 1 { json_name(part) } else { part.into() });
     parts.collect::<Vec<_>>().join("`")
 }

@@ -1,12 +1,13 @@
 //! Describes the REST routes in OpenAPI 3.1.
 
+use dray_proto::status::Reason;
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use serde_json::{Value, json};
+
 use super::comment::{Commented, POOL};
 use super::types::{Schemas, Spelling};
 use crate::descriptor::is_required;
 use crate::route::{self, Input, Output, Parameter, Route};
-use dray_proto::status::Reason;
-use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
-use serde_json::{Value, json};
 
 const JSON: &str = "application/json";
 const NDJSON: &str = "application/x-ndjson";
@@ -19,19 +20,23 @@ pub(super) fn openapi() -> Value {
         paths[path(&route)][route.verb.to_ascii_lowercase()] = operation(&route, &mut schemas);
     }
     paths["/healthz"] = probe("Healthz", "Succeeds while the scheduler's process serves requests.");
-    paths["/readyz"] =
-        probe("Readyz", "Succeeds while the scheduler has a leader, and the cluster isn't on hold.");
+    paths["/readyz"] = probe(
+        "Readyz",
+        "Succeeds while the scheduler has a leader, and the cluster isn't on hold.",
+    );
     schemas.by_name.insert("Error".into(), error());
-    let tags =
-        POOL.services().map(|service| json!({ "name": service.name(), "description": service.comment() }));
+    let tags = POOL
+        .services()
+        .map(|service| json!({ "name": service.name(), "description": service.comment() }));
     json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Dray",
             "version": "v1",
-            "description": "Generated from `proto/dray/v1`. `docs/api.md` explains authentication, errors and retries. \
-                Outside the default namespace, use full names such as `db.shop`, or replace the prefix `/v1` with \
-                `/v1/namespaces/shop`.",
+            "description": "Generated from `proto/dray/v1`. `docs/api.md` explains \
+                            authentication, errors and retries. Outside the default namespace, \
+                            use full names such as `db.shop`, or replace the prefix `/v1` with \
+                            `/v1/namespaces/shop`.",
         },
         "servers": [{ "url": "https://{scheduler}", "variables": { "scheduler": { "default": "127.0.0.1:7000" } } }],
         "security": [{ "token": [] }, { "certificate": [] }],
@@ -48,7 +53,8 @@ pub(super) fn openapi() -> Value {
     })
 }
 
-/// Returns a route's path with a plain parameter: `/v1/secrets/{name}` for `/v1/secrets/{secret.metadata.name}`.
+/// Returns a route's path with a plain parameter: `/v1/secrets/{name}` for
+/// `/v1/secrets/{secret.metadata.name}`.
 pub(super) fn path(route: &Route) -> String {
     match (&route.parameter, route.path.split_once('{'), route.path.split_once('}')) {
         (Some(parameter), Some((prefix, _)), Some((_, suffix))) => {
@@ -63,8 +69,10 @@ fn name(parameter: &Parameter) -> &str {
 }
 
 fn operation(route: &Route, schemas: &mut Schemas) -> Value {
-    let in_query =
-        route.query_fields().into_iter().filter(|(_, field)| route.input != Input::Fields && !field.is_map());
+    let in_query = route
+        .query_fields()
+        .into_iter()
+        .filter(|(_, field)| route.input != Input::Fields && !field.is_map());
     let in_query = in_query.map(|(name, field)| query_parameter(&name, &field, schemas));
     let parameters: Vec<Value> = path_parameter(route).into_iter().chain(in_query).collect();
     let status = if route.output == Output::WebSocket { "101" } else { "200" };
@@ -83,8 +91,8 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
 
 /// Returns the call's name, with a suffix for each route but its first.
 fn operation_id(route: &Route) -> String {
-    let is_first =
-        crate::descriptor::routes_of(&route.call).first() == Some(&format!("{} {}", route.verb, route.path));
+    let is_first = crate::descriptor::routes_of(&route.call).first()
+        == Some(&format!("{} {}", route.verb, route.path));
     match (route.call.name(), &route.parameter) {
         (call, _) if !is_first && route.input == Input::WebSocket => format!("{call}WebSocket"),
         (call, Some(Parameter { field, .. })) if !is_first => {
@@ -124,7 +132,8 @@ fn request_body(route: &Route, schemas: &mut Schemas) -> Option<Value> {
             let is_in_path = |field: &FieldDescriptor| {
                 route.parameter.iter().any(|parameter| parameter.field == field.json_name())
             };
-            let fields: Vec<_> = route.message.fields().filter(|field| !is_in_path(field)).collect();
+            let fields: Vec<_> =
+                route.message.fields().filter(|field| !is_in_path(field)).collect();
             Some(
                 json!({ "required": fields.iter().any(is_required), "content": { JSON: { "schema": schemas.of_fields(&fields) } } }),
             )
@@ -136,7 +145,9 @@ fn request_body(route: &Route, schemas: &mut Schemas) -> Option<Value> {
         Input::Text(field) => {
             Some(required(field, json!({ "text/plain": { "schema": { "type": "string" } } })))
         }
-        Input::Upload(field) => Some(json!({ "description": field.comment(), "content": { BYTES: {} } })),
+        Input::Upload(field) => {
+            Some(json!({ "description": field.comment(), "content": { BYTES: {} } }))
+        }
     }
 }
 
@@ -146,13 +157,17 @@ fn response(route: &Route, schemas: &mut Schemas) -> Value {
     let schema = schemas.of_kind(&Kind::Message(output.clone()));
     let line = json!({ "schema": { "anyOf": [schema, { "$ref": "#/components/schemas/Error" }] } });
     match route.output {
-        Output::Json => json!({ "description": output.comment(), "content": { JSON: { "schema": schema } } }),
+        Output::Json => {
+            json!({ "description": output.comment(), "content": { JSON: { "schema": schema } } })
+        }
         Output::Lines => json!({
-            "description": "One message per line. If the call fails midway, the last line is the error.",
+            "description": "One message per line. If the call fails midway, the last line is the \
+                            error.",
             "content": if route.has_content() { json!({ NDJSON: line, BYTES: {} }) } else { json!({ NDJSON: line }) },
         }),
         Output::Download => json!({
-            "description": format!("The content itself or, with `Accept: {NDJSON}`, one message per line."),
+            "description": format!("The content itself or, with `Accept: {NDJSON}`, one message \
+                                    per line."),
             "content": { if route.has_text() { "text/plain" } else { BYTES }: {}, NDJSON: line },
         }),
         Output::WebSocket => {
@@ -187,7 +202,8 @@ fn error() -> Value {
         "type": "object",
         "required": ["@type"],
         "properties": {
-            "@type": text("`type.googleapis.com/google.rpc.ErrorInfo` or `type.googleapis.com/google.rpc.BadRequest`."),
+            "@type": text("`type.googleapis.com/google.rpc.ErrorInfo` or \
+                           `type.googleapis.com/google.rpc.BadRequest`."),
             "reason": { "type": "string", "description": "Why the call failed. Releases may add reasons.", "examples": reasons },
             "domain": text("Always `dray`."),
             "fieldViolations": { "type": "array", "items": violation },

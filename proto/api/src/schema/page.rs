@@ -1,13 +1,17 @@
 //! Renders the API reference in Markdown.
 
+use std::collections::BTreeMap;
+
+use dray_proto::status::Reason;
+use prost_reflect::{
+    FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ServiceDescriptor,
+};
+
 use super::comment::{Commented, POOL, with_json_names};
 use super::openapi::path;
 use super::types::describe_enum;
 use crate::descriptor::{self, DURATION, STRING_LIST, TIMESTAMP, is_required};
 use crate::route::{self, Input, Output, Route};
-use dray_proto::status::Reason;
-use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, ServiceDescriptor};
-use std::collections::BTreeMap;
 
 const INTRODUCTION: &str = "# API reference
 
@@ -41,8 +45,11 @@ fn service(service: &ServiceDescriptor, routes: &[Route]) -> String {
 fn call(call: &MethodDescriptor, routes: &[Route]) -> String {
     let routes: String = routes.iter().filter(|route| route.call == *call).map(route).collect();
     let stream = |is_streaming| if is_streaming { "a stream of " } else { "" };
-    let returns =
-        format!("- Returns {}{}.\n", stream(call.is_server_streaming()), link(call.output().name()));
+    let returns = format!(
+        "- Returns {}{}.\n",
+        stream(call.is_server_streaming()),
+        link(call.output().name())
+    );
     let request = if call.is_client_streaming() {
         format!("- Takes a stream of {}.\n{returns}", link(call.input().name()))
     } else {
@@ -69,16 +76,22 @@ fn route(route: &Route) -> String {
 /// Lists the messages and enums by name, without the requests that are shown with their calls.
 fn types() -> String {
     let calls = descriptor::calls(&POOL);
-    let is_shown =
-        |of: &MessageDescriptor| calls.iter().any(|call| call.input() == *of && !call.is_client_streaming());
-    let has_section =
-        |of: &MessageDescriptor| !is_shown(of) && !of.is_map_entry() && of.full_name() != STRING_LIST;
-    let messages = POOL.all_messages().filter(|of| of.package_name() == "dray.v1" && has_section(of));
-    let messages = messages.map(|of| (of.name().to_owned(), format!("{}\n{}", of.comment(), fields(&of))));
+    let is_shown = |of: &MessageDescriptor| {
+        calls.iter().any(|call| call.input() == *of && !call.is_client_streaming())
+    };
+    let has_section = |of: &MessageDescriptor| {
+        !is_shown(of) && !of.is_map_entry() && of.full_name() != STRING_LIST
+    };
+    let messages =
+        POOL.all_messages().filter(|of| of.package_name() == "dray.v1" && has_section(of));
+    let messages =
+        messages.map(|of| (of.name().to_owned(), format!("{}\n{}", of.comment(), fields(&of))));
     let enums = POOL.all_enums().filter(|of| of.package_name() == "dray.v1");
     let sections: BTreeMap<_, _> =
         messages.chain(enums.map(|of| (of.name().to_owned(), describe_enum(&of) + "\n"))).collect();
-    sections.iter().fold("\n## Types\n".into(), |page, (name, text)| format!("{page}\n### {name}\n\n{text}"))
+    sections
+        .iter()
+        .fold("\n## Types\n".into(), |page, (name, text)| format!("{page}\n### {name}\n\n{text}"))
 }
 
 fn fields(of: &MessageDescriptor) -> String {
@@ -103,7 +116,11 @@ fn field(field: &FieldDescriptor) -> String {
         None if is_required(field) => ", required",
         None => "",
     };
-    format!("| `{}` | {kind}{note} | {} |\n", field.json_name(), field.comment().replace('|', "\\|"))
+    format!(
+        "| `{}` | {kind}{note} | {} |\n",
+        field.json_name(),
+        field.comment().replace('|', "\\|")
+    )
 }
 
 fn type_name(kind: &Kind) -> String {
@@ -121,7 +138,12 @@ fn type_name(kind: &Kind) -> String {
 
 fn reasons() -> String {
     let row = |reason: &Reason| {
-        format!("| `{}` | `{:?}` | {} |\n", reason.name(), reason.code(), with_json_names(reason.meaning()))
+        format!(
+            "| `{}` | `{:?}` | {} |\n",
+            reason.name(),
+            reason.code(),
+            with_json_names(reason.meaning())
+        )
     };
     let rows: String = Reason::ALL.iter().map(row).collect();
     format!(

@@ -1,10 +1,12 @@
 //! Checks that the API is fully described, and that the generated files are up to date.
 
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+
 use super::comment::{Commented, POOL};
 use super::{openapi, page, types};
 use crate::{descriptor, route};
-use serde_json::Value;
-use std::collections::BTreeSet;
 
 #[test]
 fn openapi_is_up_to_date() {
@@ -25,14 +27,20 @@ fn reference_is_up_to_date() {
 fn every_call_has_a_route_and_a_comment() {
     let routes = route::routes(&POOL);
     for call in descriptor::calls(&POOL) {
-        assert!(routes.iter().any(|route| route.call == call), "{} has no `(http)` option", call.full_name());
+        assert!(
+            routes.iter().any(|route| route.call == call),
+            "{} has no `(http)` option",
+            call.full_name()
+        );
         assert!(!call.comment().is_empty(), "{} has no comment", call.full_name());
     }
 }
 
 #[test]
 fn every_field_and_enum_value_has_a_comment() {
-    for message in POOL.all_messages().filter(|of| of.package_name() == "dray.v1" && !of.is_map_entry()) {
+    for message in
+        POOL.all_messages().filter(|of| of.package_name() == "dray.v1" && !of.is_map_entry())
+    {
         for field in message.fields() {
             assert!(!field.comment().is_empty(), "{} has no comment", field.full_name());
         }
@@ -48,13 +56,16 @@ fn every_field_and_enum_value_has_a_comment() {
 fn every_route_is_an_operation_with_its_own_id() {
     let openapi = openapi::openapi();
     let id = |route: &route::Route| {
-        openapi["paths"][openapi::path(route)][route.verb.to_lowercase()]["operationId"].as_str().unwrap()
+        openapi["paths"][openapi::path(route)][route.verb.to_lowercase()]["operationId"]
+            .as_str()
+            .unwrap()
     };
     let routes = route::routes(&POOL);
     assert_eq!(routes.iter().map(id).collect::<BTreeSet<_>>().len(), routes.len());
 }
 
-/// Sorts the keys, because their order otherwise depends on the features of `serde_json` in this build.
+/// Sorts the keys, because their order otherwise depends on the features of `serde_json` in this
+/// build.
 fn pretty(mut json: Value) -> String {
     json.sort_all_objects();
     format!("{json:#}\n")

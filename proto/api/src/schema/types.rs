@@ -1,10 +1,13 @@
 //! Describes messages in JSON Schema, in the dialect of [`crate::json`].
 
-use super::comment::{Commented, POOL};
-use crate::API_VERSION;
-use crate::descriptor::{DURATION, STRING_LIST, TIMESTAMP, is_object, is_required, value_name, value_names};
 use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor, OneofDescriptor};
 use serde_json::{Map, Value, json};
+
+use super::comment::{Commented, POOL};
+use crate::API_VERSION;
+use crate::descriptor::{
+    DURATION, STRING_LIST, TIMESTAMP, is_object, is_required, value_name, value_names,
+};
 
 /// What `humantime` parses.
 const DURATION_PATTERN: &str = "^(0|( *[0-9]+(\\.[0-9]+)? *(nanos|nsec|ns|usec|us|µs|millis|msec|ms|seconds?|secs?|s|\
@@ -13,9 +16,11 @@ const DURATION_PATTERN: &str = "^(0|( *[0-9]+(\\.[0-9]+)? *(nanos|nsec|ns|usec|u
 /// Which spellings of a value a schema allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Spelling {
-    /// The one that Dray prints, for code generators. Unknown fields are allowed, because releases add some.
+    /// The one that Dray prints, for code generators. Unknown fields are allowed, because releases
+    /// add some.
     Canonical,
-    /// All that Dray reads, such as `cpu: 1` for a string and `Always` for `always`. Unknown fields are errors.
+    /// All that Dray reads, such as `cpu: 1` for a string and `Always` for `always`. Unknown fields
+    /// are errors.
     Accepted,
 }
 
@@ -28,11 +33,11 @@ pub(super) struct Schemas {
 /// Returns the JSON Schema for manifests, in draft 7, which editors support best.
 pub(super) fn manifest_schema() -> Value {
     let kinds: Vec<Kind> = message("Document").fields().map(|field| field.kind()).collect();
-    let names: Vec<&str> = kinds.iter().filter_map(Kind::as_message).map(MessageDescriptor::name).collect();
+    let names: Vec<&str> =
+        kinds.iter().filter_map(Kind::as_message).map(MessageDescriptor::name).collect();
     let mut schemas = Schemas::new(Spelling::Accepted);
     let case = |(kind, name): (&Kind, &&str)| {
-        let is_kind =
-            json!({ "required": ["kind"], "properties": { "kind": { "pattern": in_any_case(&[name]) } } });
+        let is_kind = json!({ "required": ["kind"], "properties": { "kind": { "pattern": in_any_case(&[name]) } } });
         json!({ "if": is_kind, "then": schemas.of_kind(kind) })
     };
     let cases: Vec<Value> = kinds.iter().zip(&names).map(case).collect();
@@ -60,8 +65,11 @@ impl Schemas {
     pub(super) fn of_fields(&mut self, fields: &[FieldDescriptor]) -> Value {
         let properties: Map<_, _> =
             fields.iter().map(|field| (field.json_name().into(), self.property(field))).collect();
-        let required: Vec<&str> =
-            fields.iter().filter(|field| self.requires(field)).map(FieldDescriptor::json_name).collect();
+        let required: Vec<&str> = fields
+            .iter()
+            .filter(|field| self.requires(field))
+            .map(FieldDescriptor::json_name)
+            .collect();
         let mut schema = json!({ "type": "object", "properties": properties });
         if !required.is_empty() {
             schema["required"] = json!(required);
@@ -127,7 +135,9 @@ impl Schemas {
 
     fn property(&mut self, field: &FieldDescriptor) -> Value {
         let mut schema = match self.spelling {
-            Spelling::Accepted if field.name() == "status" && is_object(field.parent_message()) => json!({}),
+            Spelling::Accepted if field.name() == "status" && is_object(field.parent_message()) => {
+                json!({})
+            }
             Spelling::Accepted if !is_required(field) => {
                 json!({ "anyOf": [self.of_field(field), { "type": "null" }] })
             }
@@ -137,7 +147,8 @@ impl Schemas {
         schema
     }
 
-    /// A deleted object is reported with only its name, so in responses its other fields may be missing.
+    /// A deleted object is reported with only its name, so in responses its other fields may be
+    /// missing.
     fn requires(&self, field: &FieldDescriptor) -> bool {
         let may_be_missing = is_object(field.parent_message()) && field.name() != "metadata";
         is_required(field) && (self.spelling == Spelling::Accepted || !may_be_missing)
@@ -145,7 +156,8 @@ impl Schemas {
 
     fn of_enum(&self, of: &EnumDescriptor) -> Value {
         let names = value_names(of);
-        let mut schema = self.one_of(&names.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>());
+        let mut schema =
+            self.one_of(&names.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>());
         schema["description"] = describe_enum(of).into();
         schema
     }
@@ -187,11 +199,12 @@ fn canonical(scalar: &Kind) -> Value {
 
 /// Dray reads every scalar from its text, so YAML's idea of its type doesn't matter.
 fn accepted(scalar: &Kind) -> Value {
-    let or_text =
-        |pattern: &str| json!({ "anyOf": [canonical(scalar), { "type": "string", "pattern": pattern }] });
+    let or_text = |pattern: &str| json!({ "anyOf": [canonical(scalar), { "type": "string", "pattern": pattern }] });
     match scalar {
         Kind::String => json!({ "type": ["string", "number", "boolean"] }),
-        Kind::Bytes => json!({ "type": ["string", "number", "boolean"], "pattern": "^[A-Za-z0-9+/=\\s]*$" }),
+        Kind::Bytes => {
+            json!({ "type": ["string", "number", "boolean"], "pattern": "^[A-Za-z0-9+/=\\s]*$" })
+        }
         Kind::Bool => or_text(&in_any_case(&["true", "false", "yes", "no", "on", "off"])),
         Kind::Int32 => or_text("^[+-]?[0-9]+$"),
         Kind::Uint32 | Kind::Uint64 => or_text("^\\+?[0-9]+$"),
@@ -210,7 +223,8 @@ fn conflicts(oneof: &OneofDescriptor) -> Vec<Value> {
     pairs.map(|(a, b)| json!({ "required": [a, b], "properties": { a: set, b: set } })).collect()
 }
 
-/// Returns a pattern that matches the words in any letter case. JSON Schema's patterns have no flag for that.
+/// Returns a pattern that matches the words in any letter case. JSON Schema's patterns have no flag
+/// for that.
 fn in_any_case(words: &[&str]) -> String {
     let letter = |c: char| match c {
         'a'..='z' | 'A'..='Z' => format!("[{}{}]", c.to_ascii_lowercase(), c.to_ascii_uppercase()),

@@ -1,5 +1,10 @@
 //! How each type of field converts between the model and protobuf.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::str::FromStr;
+use std::time::Duration;
+
 use dray_model::floating_ip::FloatingIpRequest;
 use dray_model::object::ip_pool::AddressRange;
 use dray_model::object::user::RoleBinding;
@@ -7,15 +12,12 @@ use dray_model::peer::Peer;
 use dray_model::policy::PortRange;
 use dray_model::validate::Violation;
 use dray_model::{
-    CpuMillis, MemoryBytes, WorkloadName, health, image, ingress, job, secret, selector, spec, update,
+    CpuMillis, MemoryBytes, WorkloadName, health, image, ingress, job, secret, selector, spec,
+    update,
 };
 use dray_proto::convert::ValidationError;
 use dray_proto::time::{WireTime, duration};
 use dray_proto::v1 as wire;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
-use std::str::FromStr;
-use std::time::Duration;
 
 /// Maximum number of violations that are reported for one spec.
 const VIOLATIONS_MAX: usize = 100;
@@ -64,7 +66,11 @@ impl Path {
     }
 
     /// Reads a field that has no default.
-    pub(super) fn require<W: Default + PartialEq, T: Field<W>>(&mut self, name: &str, wire: W) -> Option<T> {
+    pub(super) fn require<W: Default + PartialEq, T: Field<W>>(
+        &mut self,
+        name: &str,
+        wire: W,
+    ) -> Option<T> {
         self.within(name, |at| {
             if wire == W::default() { at.refuse("is required") } else { T::from_field(wire, at) }
         })
@@ -83,14 +89,15 @@ impl Path {
         let mut words = name.trim_start_matches("r#").split('_');
         self.path.extend((!name.starts_with('[')).then_some('.'));
         self.path.extend(words.next());
-        self.path.extend(
-            words.map(|word| if word == "ip" { "IP".into() } else { word[..1].to_uppercase() + &word[1..] }),
-        );
+        self.path.extend(words.map(|word| {
+            if word == "ip" { "IP".into() } else { word[..1].to_uppercase() + &word[1..] }
+        }));
     }
 
     pub(super) fn refuse<T>(&mut self, problem: impl Display) -> Option<T> {
         if self.violations.len() < VIOLATIONS_MAX {
-            self.violations.push(Violation { field: self.path.clone(), problem: problem.to_string() });
+            self.violations
+                .push(Violation { field: self.path.clone(), problem: problem.to_string() });
         }
         None
     }
@@ -98,7 +105,8 @@ impl Path {
     /// Refuses a name with a namespace, where only the workload's own namespace can be meant.
     pub(super) fn check_short(&mut self, name: &str) -> Option<()> {
         if name.contains('.') {
-            return self.refuse("must be in the workload's own namespace: write the name without a dot");
+            return self
+                .refuse("must be in the workload's own namespace: write the name without a dot");
         }
         Some(())
     }
@@ -108,10 +116,11 @@ impl Path {
     }
 }
 
-/// Implements [`Message`] for structs that have the same name and fields in the model and in protobuf.
+/// Implements [`Message`] for structs that have the same name and fields in the model and in
+/// protobuf.
 ///
-/// `field` has its type's default, `field = value` has another one, and `field!` is required. `field as name` has
-/// another name in protobuf. The fields after `;` exist only in the model.
+/// `field` has its type's default, `field = value` has another one, and `field!` is required.
+/// `field as name` has another name in protobuf. The fields after `;` exist only in the model.
 macro_rules! structs {
     ($($name:ident { $($field:ident $(as $wire:ident)? $(! $($required:lifetime)?)? $(= $default:expr)?,)+ $(; $own:ident)? })+) => {$(
         impl Message for $name {
@@ -197,7 +206,8 @@ impl Field<Option<wire::StringList>> for BTreeSet<Peer> {
     }
 }
 
-/// Types that are the same in protobuf. A plain field whose value is the type's default counts as not set.
+/// Types that are the same in protobuf. A plain field whose value is the type's default counts as
+/// not set.
 macro_rules! same {
     ($($type:ty),+) => {$(
         impl Field<$type> for $type {

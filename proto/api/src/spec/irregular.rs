@@ -1,12 +1,13 @@
 //! The parts of a spec whose shape differs between the model and the API.
 
-use super::field::{Field, Message, Path, message_field};
 use dray_model::health::{Health, Hook, Probe, ProbeCheck};
 use dray_model::secret::{SecretFile, SecretKind, SecretRef};
 use dray_model::spec::{Container, EnvVar, Template};
 use dray_proto::v1 as wire;
 use wire::hook::Action;
 use wire::probe::Check;
+
+use super::field::{Field, Message, Path, message_field};
 
 message_field!(Template);
 message_field!(Health);
@@ -18,7 +19,8 @@ impl Message for Template {
     type Wire = wire::Template;
 
     fn read(wire: wire::Template, at: &mut Path) -> Option<Self> {
-        let init: Vec<Container> = at.read("init_containers", wire.init_containers).unwrap_or_default();
+        let init: Vec<Container> =
+            at.read("init_containers", wire.init_containers).unwrap_or_default();
         let others: Vec<Container> = at.read("containers", wire.containers).unwrap_or_default();
         let grace = at.read("termination_grace_period", wire.termination_grace_period);
         Some(Template {
@@ -29,7 +31,8 @@ impl Message for Template {
                 .collect(),
             restart: at.read("restart", wire.restart).unwrap_or_default(),
             stop_signal: at.read("stop_signal", wire.stop_signal),
-            termination_grace_period: grace.unwrap_or_else(Template::default_termination_grace_period),
+            termination_grace_period: grace
+                .unwrap_or_else(Template::default_termination_grace_period),
             node_selector: wire.node_selector,
             affinity: at.read("affinity", wire.affinity).unwrap_or_default(),
             topology_spread: at.read("topology_spread", wire.topology_spread).unwrap_or_default(),
@@ -41,7 +44,8 @@ impl Message for Template {
     }
 
     fn write(self) -> wire::Template {
-        let (init, others): (Vec<_>, Vec<_>) = self.containers.into_iter().partition(|one| one.is_init);
+        let (init, others): (Vec<_>, Vec<_>) =
+            self.containers.into_iter().partition(|one| one.is_init);
         wire::Template {
             init_containers: init.into_field(),
             containers: others.into_field(),
@@ -111,7 +115,9 @@ impl Message for Probe {
             interval: at.read("interval", wire.interval).unwrap_or(Probe::DEFAULT_INTERVAL),
             timeout: at.read("timeout", wire.timeout).unwrap_or(Probe::DEFAULT_TIMEOUT),
             failure_threshold: wire.failure_threshold.unwrap_or(Probe::DEFAULT_FAILURE_THRESHOLD),
-            start_period: at.read("start_period", wire.start_period).unwrap_or(Probe::DEFAULT_START_PERIOD),
+            start_period: at
+                .read("start_period", wire.start_period)
+                .unwrap_or(Probe::DEFAULT_START_PERIOD),
         })
     }
 
@@ -131,7 +137,9 @@ impl Message for Hook {
 
     fn read(wire: wire::Hook, at: &mut Path) -> Option<Self> {
         match wire.action {
-            Some(Action::Exec(exec)) => Some(Hook::Action(ProbeCheck::Exec { command: exec.command })),
+            Some(Action::Exec(exec)) => {
+                Some(Hook::Action(ProbeCheck::Exec { command: exec.command }))
+            }
             Some(Action::Http(http)) => read_http(http, at).map(Hook::Action),
             Some(Action::Sleep(duration)) => at.read("sleep", Some(duration)).map(Hook::Sleep),
             None => at.refuse("missing action; set one of exec, http, sleep"),
@@ -155,25 +163,38 @@ fn read_http(http: wire::HttpCheck, at: &mut Path) -> Option<ProbeCheck> {
     at.within("http", |at| {
         let path = if http.path.is_empty() { "/".into() } else { http.path };
         let scheme = at.read("scheme", http.scheme).unwrap_or_default();
-        Some(ProbeCheck::Http { port: at.read("port", http.port)?, path, scheme, headers: http.headers })
+        Some(ProbeCheck::Http {
+            port: at.read("port", http.port)?,
+            path,
+            scheme,
+            headers: http.headers,
+        })
     })
 }
 
 fn write_check(check: ProbeCheck) -> Check {
     match check {
-        ProbeCheck::Http { port, path, scheme, headers } => {
-            Check::Http(wire::HttpCheck { port: port.into(), path, scheme: scheme.into_field(), headers })
-        }
+        ProbeCheck::Http { port, path, scheme, headers } => Check::Http(wire::HttpCheck {
+            port: port.into(),
+            path,
+            scheme: scheme.into_field(),
+            headers,
+        }),
         ProbeCheck::Tcp { port } => Check::Tcp(wire::TcpCheck { port: port.into() }),
         ProbeCheck::Exec { command } => Check::Exec(wire::ExecCheck { command }),
-        ProbeCheck::Grpc { port, service } => Check::Grpc(wire::GrpcCheck { port: port.into(), service }),
+        ProbeCheck::Grpc { port, service } => {
+            Check::Grpc(wire::GrpcCheck { port: port.into(), service })
+        }
     }
 }
 
 impl Message for EnvVar {
     type Wire = wire::EnvVar;
 
-    fn read(wire::EnvVar { name, value, secret, config }: wire::EnvVar, at: &mut Path) -> Option<Self> {
+    fn read(
+        wire::EnvVar { name, value, secret, config }: wire::EnvVar,
+        at: &mut Path,
+    ) -> Option<Self> {
         Some(EnvVar { name, value, source: read_source([secret, config], at)? })
     }
 
@@ -193,7 +214,8 @@ impl Message for SecretFile {
             "" => Some(SecretFile::DEFAULT_MODE),
             text => u32::from_str_radix(text.trim_start_matches("0o"), 8).ok(),
         };
-        let mode = mode.or_else(|| at.within("mode", |at| at.refuse("must be octal, such as \"0440\"")));
+        let mode =
+            mode.or_else(|| at.within("mode", |at| at.refuse("must be octal, such as \"0440\"")));
         let owner = owner(&wire.owner)
             .or_else(|| at.within("owner", |at| at.refuse("must be a numeric UID or UID:GID")));
         let on_change = at.read("on_change", wire.on_change).unwrap_or_default();
@@ -217,7 +239,8 @@ impl Message for SecretFile {
 }
 
 fn owner(text: &str) -> Option<(u32, u32)> {
-    let (uid, gid) = text.split_once(':').unwrap_or((if text.is_empty() { "0" } else { text }, "0"));
+    let (uid, gid) =
+        text.split_once(':').unwrap_or((if text.is_empty() { "0" } else { text }, "0"));
     uid.parse().ok().zip(gid.parse().ok())
 }
 

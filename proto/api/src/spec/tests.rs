@@ -1,9 +1,7 @@
 //! Round trips of specs through protobuf, YAML and JSON.
 
-use super::{read, write};
-use crate::json::{self, Json};
-use crate::manifest::check_workload;
-use crate::{Object, descriptor, tree};
+use std::time::Duration;
+
 use dray_model::health::{Health, Probe, ProbeCheck, Scheme};
 use dray_model::job::{self, CronPolicy, JobPolicy};
 use dray_model::placement::TopologySpread;
@@ -13,7 +11,11 @@ use dray_model::{image, sandbox, secret, update};
 use dray_proto::convert::ValidationError;
 use dray_proto::time::from_ms;
 use dray_proto::v1 as wire;
-use std::time::Duration;
+
+use super::{read, write};
+use crate::json::{self, Json};
+use crate::manifest::check_workload;
+use crate::{Object, descriptor, tree};
 
 fn job() -> JobPolicy {
     let active_deadline = Some(Duration::from_secs(3600));
@@ -32,7 +34,8 @@ fn cron() -> CronPolicy {
 }
 
 fn security() -> sandbox::SecurityContext {
-    let capabilities = sandbox::Capabilities { add: vec!["CHOWN".into()], drop: vec!["ALL".into()] };
+    let capabilities =
+        sandbox::Capabilities { add: vec!["CHOWN".into()], drop: vec!["ALL".into()] };
     sandbox::SecurityContext {
         no_new_privileges: true,
         read_only_root_filesystem: true,
@@ -116,7 +119,11 @@ fn container() -> spec::Container {
 }
 
 fn io_limits() -> sandbox::IoLimits {
-    sandbox::IoLimits { write_bps: Some(MemoryBytes(1 << 20)), read_iops: Some(50), ..Default::default() }
+    sandbox::IoLimits {
+        write_bps: Some(MemoryBytes(1 << 20)),
+        read_iops: Some(50),
+        ..Default::default()
+    }
 }
 
 fn healthcheck() -> Health {
@@ -126,7 +133,12 @@ fn healthcheck() -> Health {
         timeout: Duration::from_secs(1),
         failure_threshold: 5,
         start_period: Duration::ZERO,
-        ..Probe::new(ProbeCheck::Http { port: 80, path: "/healthz".into(), scheme: Scheme::Https, headers })
+        ..Probe::new(ProbeCheck::Http {
+            port: 80,
+            path: "/healthz".into(),
+            scheme: Scheme::Https,
+            headers,
+        })
     })
 }
 
@@ -148,8 +160,10 @@ fn full() -> spec::WorkloadSpec {
             node_selector: Labels::from([("zone".into(), "a".into())]),
             share_process_namespace: true,
             cpu_baseline: Some(dray_model::CpuBaseline::V3),
-            affinity: serde_saphyr::from_str("{nodes: [{prefer: 'a in (b,c)'}], with: [a], awayFrom: [b]}")
-                .unwrap(),
+            affinity: serde_saphyr::from_str(
+                "{nodes: [{prefer: 'a in (b,c)'}], with: [a], awayFrom: [b]}",
+            )
+            .unwrap(),
             topology_spread: vec![TopologySpread { key: "zone".into(), strict: true }],
             tolerations: ["gpu".into()].into(),
             counted_resources: [("gpu".into(), 1)].into(),
@@ -167,7 +181,8 @@ fn full() -> spec::WorkloadSpec {
             engine: spec::MigrationEngine::Auto,
             allow_file_renumbering: true,
         },
-        on_node_loss: Some(spec::NodeLossPolicy::Restore),lease: Some(Duration::from_secs(45)),
+        on_node_loss: Some(spec::NodeLossPolicy::Restore),
+        lease: Some(Duration::from_secs(45)),
         checkpoint: Some(spec::CheckpointPolicy { interval: Duration::from_secs(600), keep: 5 }),
         max_unavailable: Some(1),
         job: Some(job()),
@@ -178,7 +193,8 @@ fn full() -> spec::WorkloadSpec {
         unready_fallback: true,
         priority: -5,
         ingress: serde_saphyr::from_str(
-            "[{host: a.test, path: /a, port: 1, protocol: grpc, stripPrefix: true, redirect: b, tls: internal, tlsSecret: c, directives: d}]",
+            "[{host: a.test, path: /a, port: 1, protocol: grpc, stripPrefix: true, redirect: b, \
+             tls: internal, tlsSecret: c, directives: d}]",
         )
         .unwrap(),
         floating_ip: "auto".parse().ok(),
@@ -225,16 +241,20 @@ fn sample() -> spec::WorkloadSpec {
 }
 
 fn checked(spec: Option<wire::WorkloadSpec>) -> Result<spec::WorkloadSpec, ValidationError> {
-    check_workload(wire::Workload { spec, ..wire::Workload::named("redis") }).map(|workload| workload.spec)
+    check_workload(wire::Workload { spec, ..wire::Workload::named("redis") })
+        .map(|workload| workload.spec)
 }
 
 #[test]
 fn spec_round_trips_through_yaml_json_and_protobuf() {
     assert_eq!(read(write(full())), Ok(full()));
     let json = Json::of(&write(full()));
-    for text in [serde_json::to_string(&json).unwrap(), serde_saphyr::to_string(&json.for_people()).unwrap()]
-    {
-        let message = json::read(&tree::parse(&text).unwrap()[0], &descriptor::of::<wire::WorkloadSpec>());
+    for text in [
+        serde_json::to_string(&json).unwrap(),
+        serde_saphyr::to_string(&json.for_people()).unwrap(),
+    ] {
+        let message =
+            json::read(&tree::parse(&text).unwrap()[0], &descriptor::of::<wire::WorkloadSpec>());
         assert_eq!(read(message.unwrap().transcode_to().unwrap()), Ok(full()), "{text}");
     }
 }
@@ -246,15 +266,23 @@ fn valid_spec_is_unchanged_by_validation() {
 
 #[test]
 fn job_defaults_are_applied() {
-    let template = write(sample()).template.map(|template| wire::Template { restart: None, ..template });
-    let job =
-        Some(wire::JobPolicy { completions: Some(3), active_deadline: from_ms(5000), ..Default::default() });
+    let template =
+        write(sample()).template.map(|template| wire::Template { restart: None, ..template });
+    let job = Some(wire::JobPolicy {
+        completions: Some(3),
+        active_deadline: from_ms(5000),
+        ..Default::default()
+    });
     let cron = Some(wire::CronPolicy { schedule: "@daily".into(), ..Default::default() });
     let r#type = wire::WorkloadType::Cron.into();
     let spec =
-        checked(Some(wire::WorkloadSpec { r#type, template, job, cron, ..Default::default() })).unwrap();
+        checked(Some(wire::WorkloadSpec { r#type, template, job, cron, ..Default::default() }))
+            .unwrap();
     let restart = &spec.template.restart;
-    assert_eq!((spec.replicas, restart.mode, restart.retries), (3, spec::RestartMode::OnFailure, Some(3)));
+    assert_eq!(
+        (spec.replicas, restart.mode, restart.retries),
+        (3, spec::RestartMode::OnFailure, Some(3))
+    );
     assert_eq!(checked(Some(write(spec.clone()))), Ok(spec));
 }
 

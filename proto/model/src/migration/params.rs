@@ -1,8 +1,9 @@
-//! Migration parameters, derived from the workload's policy, the request's overrides, and the capabilities of
-//! both nodes.
+//! Migration parameters, derived from the workload's policy, the request's overrides, and the
+//! capabilities of both nodes.
+
+use serde::{Deserialize, Serialize};
 
 use crate::spec::{MigrationEngine, MigrationMode, OnTimeout, Verification};
-use serde::{Deserialize, Serialize};
 
 /// The parameters of a migration, fixed when it is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +25,14 @@ pub struct MigrationParams {
     /// Whether progress restarts `timeout_ms`. Only the leader enforces it then.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub is_stall_timeout: bool,
-    /// What happens if pre-copy hasn't converged within `timeout_ms`. The leader enforces this; the source's
-    /// agent only uses it to decide how hard to push for convergence.
+    /// What happens if pre-copy hasn't converged within `timeout_ms`. The leader enforces this; the
+    /// source's agent only uses it to decide how hard to push for convergence.
     pub on_timeout: OnTimeout,
-    /// Limit on the rate at which the migration's source sends data. Applies only while the task is running,
-    /// not frozen.
+    /// Limit on the rate at which the migration's source sends data. Applies only while the task is
+    /// running, not frozen.
     pub bandwidth_bytes_per_s: Option<u64>,
-    /// What the migration's source and target compare, to verify the restored task before the migration is
-    /// committed.
+    /// What the migration's source and target compare, to verify the restored task before the
+    /// migration is committed.
     #[serde(default, skip_serializing_if = "crate::is_default")]
     pub verify: Verification,
     /// See [`crate::spec::MigrationPolicy::allow_file_renumbering`].
@@ -44,7 +45,8 @@ const FREEZE_TIMEOUT_MS: u64 = 30_000;
 /// The predicted freeze time up to which no migration is refused, unless the user has set a limit.
 const PREDICTED_FREEZE_MS_MAX: u64 = 5_000;
 
-/// Returns the longest predicted freeze that isn't refused. A prediction can be off by a factor of two.
+/// Returns the longest predicted freeze that isn't refused. A prediction can be off by a factor of
+/// two.
 pub fn predicted_freeze_limit_ms(
     downtime_budget_ms: u64,
     max_downtime_ms: Option<u64>,
@@ -59,20 +61,24 @@ pub fn predicted_freeze_limit_ms(
 }
 
 impl MigrationParams {
-    /// Whether the task may resume on the target before all of its memory has arrived. Memory in the CRIU
-    /// images always arrives first.
+    /// Whether the task may resume on the target before all of its memory has arrived. Memory in
+    /// the CRIU images always arrives first.
     pub fn is_postcopy(&self) -> bool {
         let asked = self.mode == MigrationMode::PostCopy || self.on_timeout == OnTimeout::PostCopy;
         asked && self.dirty_tracking != DirtyTracking::None
     }
 
-    /// How long the task may stay frozen before the migration is aborted. If all memory may have to be sent
-    /// or read during the freeze, the default is extended to the migration's timeout.
+    /// How long the task may stay frozen before the migration is aborted. If all memory may have to
+    /// be sent or read during the freeze, the default is extended to the migration's timeout.
     pub fn freeze_timeout_ms(&self, forced: bool) -> u64 {
-        let reads_everything =
-            forced || self.dirty_tracking == DirtyTracking::None || self.verify == Verification::Contents;
-        let default =
-            if reads_everything { self.timeout_ms.max(FREEZE_TIMEOUT_MS) } else { FREEZE_TIMEOUT_MS };
+        let reads_everything = forced
+            || self.dirty_tracking == DirtyTracking::None
+            || self.verify == Verification::Contents;
+        let default = if reads_everything {
+            self.timeout_ms.max(FREEZE_TIMEOUT_MS)
+        } else {
+            FREEZE_TIMEOUT_MS
+        };
         self.max_downtime_ms.unwrap_or(default)
     }
 
@@ -105,8 +111,8 @@ pub enum FreezeTrigger {
     /// Freeze as soon as pre-copy has converged.
     #[default]
     WhenReady,
-    /// Don't freeze the task yet: continue pre-copy, report convergence, and wait for the other migrations in
-    /// its group.
+    /// Don't freeze the task yet: continue pre-copy, report convergence, and wait for the other
+    /// migrations in its group.
     Wait,
     /// Freeze the migrating task immediately, however much is left to send.
     Now,
@@ -118,7 +124,10 @@ mod tests {
 
     #[test]
     fn forced_migration_is_refused_only_for_its_own_limit() {
-        assert_eq!(predicted_freeze_limit_ms(100, None, OnTimeout::Cancel), PREDICTED_FREEZE_MS_MAX);
+        assert_eq!(
+            predicted_freeze_limit_ms(100, None, OnTimeout::Cancel),
+            PREDICTED_FREEZE_MS_MAX
+        );
         assert_eq!(predicted_freeze_limit_ms(100, None, OnTimeout::Force), u64::MAX);
         assert_eq!(predicted_freeze_limit_ms(100, Some(300), OnTimeout::Force), 600);
     }
@@ -140,7 +149,10 @@ mod tests {
         };
         assert_eq!(params.freeze_timeout_ms(false), 30_000);
         assert_eq!(params.freeze_timeout_ms(true), 600_000);
-        assert_eq!(MigrationParams { max_downtime_ms: Some(900), ..params }.freeze_timeout_ms(true), 900);
+        assert_eq!(
+            MigrationParams { max_downtime_ms: Some(900), ..params }.freeze_timeout_ms(true),
+            900
+        );
         assert_eq!(
             MigrationParams { verify: Verification::Contents, ..params }.freeze_timeout_ms(false),
             600_000

@@ -1,8 +1,9 @@
 //! Live progress and final statistics of a migration.
 
+use serde::{Deserialize, Serialize};
+
 use super::Side;
 use crate::spec::MigrationEngine;
-use serde::{Deserialize, Serialize};
 
 /// Statistics of a migration. The source's and the target's agent each report a part.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,8 +83,8 @@ pub struct PreCopyRound {
     pub took_us: u64,
 }
 
-/// The live progress of a migration's data transfer. It is not written to the Raft log: the source reports it
-/// to the leader, which keeps the latest value in memory.
+/// The live progress of a migration's data transfer. It is not written to the Raft log: the source
+/// reports it to the leader, which keeps the latest value in memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransferStatus {
     /// The current pre-copy round, starting at 1.
@@ -109,8 +110,8 @@ pub struct TransferStatus {
 }
 
 impl MigrationStats {
-    /// Truncates the statistics to sizes that no real migration exceeds, so that a node can't bloat the
-    /// replicated state.
+    /// Truncates the statistics to sizes that no real migration exceeds, so that a node can't bloat
+    /// the replicated state.
     pub fn bound(&mut self) {
         const STEPS_MAX: usize = 256;
         const STEP_NAME_BYTES_MAX: usize = 128;
@@ -124,8 +125,8 @@ impl MigrationStats {
         crate::event::shorten(&mut self.engine_reason, REASON_BYTES_MAX);
     }
 
-    /// Merges the statistics that a migration's source or target reported into these, ignoring duplicates.
-    /// Returns whether anything changed.
+    /// Merges the statistics that a migration's source or target reported into these, ignoring
+    /// duplicates. Returns whether anything changed.
     pub fn merge(&mut self, other: &MigrationStats) -> bool {
         let old = self.clone();
         for step in other.steps.iter().filter(|step| !old.steps.contains(step)) {
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn merge_is_idempotent() {
-        let step = MigrationStep { side: Side::Source, name: "dump".into(), started_us: 5, took_us: 7 };
+        let step =
+            MigrationStep { side: Side::Source, name: "dump".into(), started_us: 5, took_us: 7 };
         let round = PreCopyRound { number: 1, sent_bytes: 4096, dirty_bytes: 0, took_us: 3 };
         let part = MigrationStats {
             steps: vec![step],

@@ -1,15 +1,19 @@
 //! Backup schedules: which volumes the cluster backs up, how often, and where to.
 
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
 use crate::ids::is_label;
 use crate::selector::Selector;
 use crate::validate::Violations;
-use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 const YEAR: Duration = Duration::from_hours(365 * 24);
 const TEXT_BYTES_MAX: usize = 1024;
-/// How a repository may start. restic's other backends run a program, or read their credentials from a file.
-const BACKENDS: [&str; 7] = ["/", "s3:", "rest:http://", "rest:https://", "b2:", "azure:", "swift:"];
+/// How a repository may start. restic's other backends run a program, or read their credentials
+/// from a file.
+const BACKENDS: [&str; 7] =
+    ["/", "s3:", "rest:http://", "rest:https://", "b2:", "azure:", "swift:"];
 
 /// The desired state of a backup schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,11 +70,14 @@ impl BackupScheduleSpec {
 fn repository_problem(repository: &str) -> Option<&'static str> {
     if !BACKENDS.iter().any(|start| repository.starts_with(start)) {
         Some(
-            "must be an absolute path, or start with s3:, rest:http://, rest:https://, b2:, azure: or swift:",
+            "must be an absolute path, or start with s3:, rest:http://, rest:https://, b2:, \
+             azure: or swift:",
         )
     } else if repository.contains(['@', '?']) {
         Some("must not contain credentials ('@' or '?'); put them into the secret")
-    } else if repository.len() > TEXT_BYTES_MAX || !repository.bytes().all(|byte| byte.is_ascii_graphic()) {
+    } else if repository.len() > TEXT_BYTES_MAX
+        || !repository.bytes().all(|byte| byte.is_ascii_graphic())
+    {
         Some("must be at most 1024 ASCII characters, without spaces")
     } else {
         repository.split('/').any(|part| part == "..").then_some("must not contain `..`")
@@ -83,9 +90,12 @@ mod tests {
 
     #[test]
     fn repository_runs_no_program_and_has_no_credentials() {
-        for fine in
-            ["/mnt/backup/shop", "s3:https://s3.example.com/dray", "rest:http://host:8000/", "b2:bucket:dray"]
-        {
+        for fine in [
+            "/mnt/backup/shop",
+            "s3:https://s3.example.com/dray",
+            "rest:http://host:8000/",
+            "b2:bucket:dray",
+        ] {
             assert_eq!(repository_problem(fine), None, "{fine}");
         }
         for refused in [

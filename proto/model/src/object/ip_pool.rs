@@ -1,13 +1,15 @@
 //! The pools that [floating IPs](crate::floating_ip) come from.
 
-use crate::ids::is_label;
-use crate::validate::Violations;
-use ipnet::Ipv4Net;
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::is_label;
+use crate::validate::Violations;
 
 /// Maximum number of addresses in one pool.
 const ADDRESSES_MAX: u64 = 4096;
@@ -15,7 +17,8 @@ const ADDRESSES_MAX: u64 = 4096;
 /// The desired state of a pool of floating IPs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IpPoolSpec {
-    /// The network on which packets for the addresses arrive. Only its nodes run tasks that have one.
+    /// The network on which packets for the addresses arrive. Only its nodes run tasks that have
+    /// one.
     pub network: Ipv4Net,
     pub addresses: Vec<AddressRange>,
     /// The namespaces that may use the pool. Empty allows all.
@@ -50,11 +53,13 @@ impl IpPoolSpec {
         let network = self.network;
         let problem = format!("{network} has host bits: write {}", network.trunc());
         found.check(network == network.trunc(), "network", problem);
-        let size =
-            |range: &AddressRange| u64::from(u32::from(range.last).saturating_sub(range.first.into())) + 1;
+        let size = |range: &AddressRange| {
+            u64::from(u32::from(range.last).saturating_sub(range.first.into())) + 1
+        };
         let count: u64 = self.addresses.iter().map(size).sum();
         if !(1..=ADDRESSES_MAX).contains(&count) {
-            return found.add("addresses", format!("has {count} addresses: use 1 to {ADDRESSES_MAX}"));
+            return found
+                .add("addresses", format!("has {count} addresses: use 1 to {ADDRESSES_MAX}"));
         }
         let is_unusable = |address: &Ipv4Addr| {
             let is_special = address.is_loopback() || !(1..224).contains(&address.octets()[0]);
@@ -71,7 +76,11 @@ impl IpPoolSpec {
                 format!("{range} overlaps an earlier item"),
             );
         }
-        found.check(self.namespaces.iter().all(|name| is_label(name)), "namespaces", "has an invalid name");
+        found.check(
+            self.namespaces.iter().all(|name| is_label(name)),
+            "namespaces",
+            "has an invalid name",
+        );
     }
 }
 
@@ -91,11 +100,18 @@ impl FromStr for AddressRange {
     type Err = String;
     fn from_str(text: &str) -> Result<AddressRange, String> {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let ends =
-            first.trim().parse().ok().zip(last.trim().parse().ok()).filter(|(first, last)| first <= last);
+        let ends = first
+            .trim()
+            .parse()
+            .ok()
+            .zip(last.trim().parse().ok())
+            .filter(|(first, last)| first <= last);
         let range = ends.map(|(first, last)| AddressRange { first, last });
         range.or_else(|| text.parse::<Ipv4Net>().ok().map(Into::into)).ok_or_else(|| {
-            format!("invalid addresses {text:?}: use 192.0.2.50, 192.0.2.50-192.0.2.59 or 192.0.2.64/28")
+            format!(
+                "invalid addresses {text:?}: use 192.0.2.50, 192.0.2.50-192.0.2.59 or \
+                 192.0.2.64/28"
+            )
         })
     }
 }
@@ -113,7 +129,8 @@ mod tests {
 
     fn problems(network: &str, addresses: &[&str]) -> String {
         let addresses = addresses.iter().map(|text| text.parse().unwrap()).collect();
-        let spec = IpPoolSpec { network: network.parse().unwrap(), addresses, ..Default::default() };
+        let spec =
+            IpPoolSpec { network: network.parse().unwrap(), addresses, ..Default::default() };
         Violations::collect("", |found| spec.check(found)).iter().map(ToString::to_string).collect()
     }
 
@@ -121,7 +138,11 @@ mod tests {
     fn pools_are_validated() {
         let table: [(_, &[_], _); 7] = [
             ("192.0.2.0/24", &["192.0.2.50-192.0.2.59", "192.0.2.64/28", "198.51.100.7"], ""),
-            ("192.0.2.1/24", &["192.0.2.50"], "network: 192.0.2.1/24 has host bits: write 192.0.2.0/24"),
+            (
+                "192.0.2.1/24",
+                &["192.0.2.50"],
+                "network: 192.0.2.1/24 has host bits: write 192.0.2.0/24",
+            ),
             ("192.0.2.0/24", &[], "addresses: has 0 addresses: use 1 to 4096"),
             ("192.0.2.0/24", &["0.0.0.0/0"], "addresses: has 4294967296 addresses: use 1 to 4096"),
             (
@@ -129,7 +150,11 @@ mod tests {
                 &["192.0.2.240/28"],
                 "addresses: 192.0.2.255 can't be a host's address; leave it out",
             ),
-            ("192.0.2.0/24", &["224.0.0.1"], "addresses: 224.0.0.1 can't be a host's address; leave it out"),
+            (
+                "192.0.2.0/24",
+                &["224.0.0.1"],
+                "addresses: 224.0.0.1 can't be a host's address; leave it out",
+            ),
             (
                 "192.0.2.0/24",
                 &["192.0.2.64/28", "192.0.2.70"],

@@ -1,11 +1,13 @@
 //! Users of the API: their roles and their tokens.
 
-use crate::ids::is_label;
-use crate::validate::Violations;
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::is_label;
+use crate::validate::Violations;
 
 /// The caller on a scheduler's Unix socket, who is always an admin. No user may have this name.
 pub const ROOT: &str = "root";
@@ -35,7 +37,8 @@ pub struct RoleBinding {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserSpec {
     pub roles: Vec<RoleBinding>,
-    /// Whether a certificate with the user's name authenticates. Unlike a token, it outlives the user.
+    /// Whether a certificate with the user's name authenticates. Unlike a token, it outlives the
+    /// user.
     pub allow_certificate: bool,
 }
 
@@ -67,7 +70,8 @@ impl fmt::Display for Role {
 }
 
 impl RoleBinding {
-    /// Whether this binding includes `role` in a namespace, or in the whole cluster if that is `None`.
+    /// Whether this binding includes `role` in a namespace, or in the whole cluster if that is
+    /// `None`.
     pub fn grants(&self, role: Role, namespace: Option<&str>) -> bool {
         self.role >= role && (self.namespace.is_none() || self.namespace.as_deref() == namespace)
     }
@@ -83,17 +87,20 @@ impl fmt::Display for RoleBinding {
 impl FromStr for RoleBinding {
     type Err = String;
     fn from_str(text: &str) -> Result<RoleBinding, String> {
-        let (name, namespace) = text.split_once(':').map_or((text, None), |(name, rest)| (name, Some(rest)));
+        let (name, namespace) =
+            text.split_once(':').map_or((text, None), |(name, rest)| (name, Some(rest)));
         let role = Role::ALL.into_iter().find(|role| role.to_string() == name);
         match (role, namespace) {
-            (None, _) => {
-                Err(format!("unknown role {name:?}; the roles are metrics, viewer, operator and admin"))
-            }
+            (None, _) => Err(format!(
+                "unknown role {name:?}; the roles are metrics, viewer, operator and admin"
+            )),
             (Some(Role::Admin), Some(name)) => {
                 Err(format!("an admin can't be restricted to a namespace; use operator:{name}"))
             }
             (Some(_), Some(name)) if !is_label(name) => Err(format!("invalid namespace {name:?}")),
-            (Some(role), namespace) => Ok(RoleBinding { role, namespace: namespace.map(String::from) }),
+            (Some(role), namespace) => {
+                Ok(RoleBinding { role, namespace: namespace.map(String::from) })
+            }
         }
     }
 }
@@ -101,7 +108,10 @@ impl FromStr for RoleBinding {
 impl UserSpec {
     /// The spec of [`ROOT`] and of [`FIRST_ADMIN`].
     pub fn admin() -> UserSpec {
-        UserSpec { roles: vec![RoleBinding { role: Role::Admin, namespace: None }], allow_certificate: true }
+        UserSpec {
+            roles: vec![RoleBinding { role: Role::Admin, namespace: None }],
+            allow_certificate: true,
+        }
     }
 
     /// See [`RoleBinding::grants`].
@@ -109,7 +119,8 @@ impl UserSpec {
         self.roles.iter().any(|binding| binding.grants(role, namespace))
     }
 
-    /// Whether the user is bound by the namespaces' policies, and gets only a share of a scheduler's time.
+    /// Whether the user is bound by the namespaces' policies, and gets only a share of a
+    /// scheduler's time.
     pub fn is_tenant(&self) -> bool {
         !self.grants(Role::Operator, None)
     }
@@ -121,7 +132,10 @@ impl UserSpec {
 
     /// Returns the namespaces that have a binding of at least `role`.
     pub fn namespaces(&self, role: Role) -> impl Iterator<Item = &str> {
-        self.roles.iter().filter(move |one| one.role >= role).filter_map(|one| one.namespace.as_deref())
+        self.roles
+            .iter()
+            .filter(move |one| one.role >= role)
+            .filter_map(|one| one.namespace.as_deref())
     }
 }
 
@@ -149,7 +163,10 @@ mod tests {
             ("operator", Role::Admin, None, false),
         ] {
             let parsed: RoleBinding = binding.parse().unwrap();
-            assert_eq!((parsed.grants(role, namespace), parsed.to_string()), (is_granted, binding.into()));
+            assert_eq!(
+                (parsed.grants(role, namespace), parsed.to_string()),
+                (is_granted, binding.into())
+            );
         }
         for invalid in ["", "root", "admin:shop", "viewer:", "viewer:a:b"] {
             assert!(invalid.parse::<RoleBinding>().is_err(), "{invalid}");

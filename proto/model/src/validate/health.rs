@@ -1,11 +1,13 @@
 //! Validates a container's probes and lifecycle hooks.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use humantime::format_duration;
+
 use super::{DAY, HOUR, Violations};
 use crate::health::{Health, Hook, Probe, ProbeCheck};
 use crate::spec::Container;
-use humantime::format_duration;
-use std::collections::BTreeMap;
-use std::time::Duration;
 
 const PROBE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT_MIN: Duration = Duration::from_millis(10);
@@ -25,12 +27,15 @@ pub(super) fn check_health(found: &mut Violations<'_>, container: &Container) {
         check_probe(&mut found.within("livenessProbe"), probe);
     }
     let hooks = &container.lifecycle;
-    for (field, hook) in [("lifecycle.postStart", &hooks.post_start), ("lifecycle.preStop", &hooks.pre_stop)]
+    for (field, hook) in
+        [("lifecycle.postStart", &hooks.post_start), ("lifecycle.preStop", &hooks.pre_stop)]
     {
         let found = &mut found.within(field);
         match hook {
             Some(Hook::Action(action)) => check_probe_action(found, action),
-            Some(Hook::Sleep(duration)) => found.check_duration("sleep", *duration, Duration::ZERO..=HOUR),
+            Some(Hook::Sleep(duration)) => {
+                found.check_duration("sleep", *duration, Duration::ZERO..=HOUR)
+            }
             None => {}
         }
     }
@@ -41,7 +46,8 @@ fn check_probe(found: &mut Violations<'_>, probe: &Probe) {
     found.check_duration("interval", probe.interval, PROBE_INTERVAL_MIN..=HOUR);
     if probe.timeout > probe.interval {
         let [timeout, interval] = [probe.timeout, probe.interval].map(format_duration);
-        found.add("timeout", format!("{timeout} must not be longer than the interval ({interval})"));
+        found
+            .add("timeout", format!("{timeout} must not be longer than the interval ({interval})"));
     } else {
         found.check_duration("timeout", probe.timeout, PROBE_TIMEOUT_MIN..=HOUR);
     }
@@ -50,8 +56,10 @@ fn check_probe(found: &mut Violations<'_>, probe: &Probe) {
 }
 
 fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
-    let mut check_port = |field, port: u16| found.check(port > 0, field, "must be between 1 and 65535");
-    let is_word = |text: &str| text.len() <= TEXT_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
+    let mut check_port =
+        |field, port: u16| found.check(port > 0, field, "must be between 1 and 65535");
+    let is_word =
+        |text: &str| text.len() <= TEXT_MAX && text.bytes().all(|byte| byte.is_ascii_graphic());
     match check {
         ProbeCheck::Http { port, path, scheme: _, headers } => {
             check_port("http.port", *port);
@@ -59,7 +67,11 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
             let problem = format_args!(
                 "invalid path {path:?}: must start with / and contain no spaces, such as /healthz"
             );
-            found.check(path.starts_with('/') && is_word(path) && !path.contains('#'), "http.path", problem);
+            found.check(
+                path.starts_with('/') && is_word(path) && !path.contains('#'),
+                "http.path",
+                problem,
+            );
         }
         ProbeCheck::Tcp { port } => check_port("tcp.port", *port),
         ProbeCheck::Exec { command } => {
@@ -67,17 +79,23 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
                 None | Some("") => found.add("exec.command", "must not be empty"),
                 Some("CMD" | "CMD-SHELL") => found.add(
                     "exec.command",
-                    "must start with the program: remove CMD, or use [sh, -c, '...'] instead of CMD-SHELL",
+                    "must start with the program: remove CMD, or use [sh, -c, '...'] instead of \
+                     CMD-SHELL",
                 ),
                 Some(program) if program.contains(' ') && !program.contains('/') => found.add(
                     "exec.command",
                     format!(
-                        "{program:?} is not a program: write one item per argument, or use [sh, -c, '...']"
+                        "{program:?} is not a program: write one item per argument, or use [sh, \
+                         -c, '...']"
                     ),
                 ),
                 Some(_) => {}
             }
-            found.check(command.iter().all(|arg| !arg.contains('\0')), "exec.command", "contains a NUL byte");
+            found.check(
+                command.iter().all(|arg| !arg.contains('\0')),
+                "exec.command",
+                "contains a NUL byte",
+            );
         }
         ProbeCheck::Grpc { port, service } => {
             check_port("grpc.port", *port);
@@ -90,16 +108,22 @@ fn check_probe_action(found: &mut Violations<'_>, check: &ProbeCheck) {
     }
 }
 
-/// Validates HTTP headers: names must be tokens, and values must have no control characters (RFC 9110, 5.1
-/// and 5.5).
+/// Validates HTTP headers: names must be tokens, and values must have no control characters (RFC
+/// 9110, 5.1 and 5.5).
 fn check_headers(found: &mut Violations<'_>, field: &str, headers: &BTreeMap<String, String>) {
-    found.check(headers.len() <= HEADERS_MAX, field, format_args!("has more than {HEADERS_MAX} headers"));
-    let is_token_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
+    found.check(
+        headers.len() <= HEADERS_MAX,
+        field,
+        format_args!("has more than {HEADERS_MAX} headers"),
+    );
+    let is_token_byte =
+        |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     let is_text_byte = |byte: u8| byte == b' ' || byte.is_ascii_graphic();
     for (name, value) in headers {
         let is_token = (1..=TEXT_MAX).contains(&name.len()) && name.bytes().all(is_token_byte);
         found.check(is_token, field, format_args!("invalid header name {name:?}"));
-        let problem = format_args!("the value of {name:?} must be printable ASCII, at most {TEXT_MAX} bytes");
+        let problem =
+            format_args!("the value of {name:?} must be printable ASCII, at most {TEXT_MAX} bytes");
         found.check(value.len() <= TEXT_MAX && value.bytes().all(is_text_byte), field, problem);
     }
 }

@@ -1,5 +1,5 @@
-//! Validates ingress routes. Everything but `directives` is pasted into a Caddyfile unquoted, so it must be free of
-//! the Caddyfile's syntax.
+//! Validates ingress routes. Everything but `directives` is pasted into a Caddyfile unquoted, so it
+//! must be free of the Caddyfile's syntax.
 
 use super::Violations;
 use crate::ids::is_label;
@@ -32,18 +32,23 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
     let is_name = domain.split('.').all(is_label) && (domain.contains('.') || domain == host);
     let is_address = domain.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     let problem = format_args!(
-        "invalid host {host:?}: write a name such as shop.example.com or *.example.com, in lower case, without scheme or port"
+        "invalid host {host:?}: write a name such as shop.example.com or *.example.com, in lower \
+         case, without scheme or port"
     );
     found.check(is_name && !is_address && host.len() <= TEXT_BYTES_MAX, "host", problem);
-    let needs_dns =
-        domain != host && *tls == TlsMode::Auto && tls_secret.is_none() && !host.ends_with(".localhost");
+    let needs_dns = domain != host
+        && *tls == TlsMode::Auto
+        && tls_secret.is_none()
+        && !host.ends_with(".localhost");
     found.check(
         !needs_dns,
         "host",
         "ACME can't prove a wildcard over HTTP; set `tlsSecret`, or `tls: internal`",
     );
-    let is_path =
-        path.starts_with('/') && is_plain(path, "") && !path.contains("//") && !path.contains("/..");
+    let is_path = path.starts_with('/')
+        && is_plain(path, "")
+        && !path.contains("//")
+        && !path.contains("/..");
     found.check(
         is_path,
         "path",
@@ -52,12 +57,14 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
     match (port, redirect) {
         (Some(port), None) => found.check(*port > 0, "port", "must be between 1 and 65535"),
         (None, Some(url)) => {
-            let is_url =
-                ["https://", "http://"].iter().any(|scheme| url.starts_with(scheme)) && is_plain(url, ":%");
+            let is_url = ["https://", "http://"].iter().any(|scheme| url.starts_with(scheme))
+                && is_plain(url, ":%");
             found.check(
                 is_url,
                 "redirect",
-                format_args!("invalid URL {url:?}: write one such as https://example.com, without a query"),
+                format_args!(
+                    "invalid URL {url:?}: write one such as https://example.com, without a query"
+                ),
             );
         }
         (None, None) => found.add("port", "is required, unless the route has `redirect`"),
@@ -81,5 +88,7 @@ fn check_route(found: &mut Violations<'_>, route: &IngressRoute) {
 
 fn is_plain(text: &str, also: &str) -> bool {
     text.len() <= TEXT_BYTES_MAX
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "/._~-".contains(c) || also.contains(c))
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "/._~-".contains(c) || also.contains(c))
 }

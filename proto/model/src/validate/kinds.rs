@@ -1,11 +1,12 @@
 //! Validates the settings that depend on a workload's type: jobs, schedules and disruption budgets.
 
+use std::time::Duration;
+
 use super::{DAY, REPLICAS_MAX, SECOND, Violation, Violations};
 use crate::job::JobPolicy;
 use crate::schedule::{Schedule, ScheduleError};
 use crate::spec::{WorkloadKind, WorkloadSpec};
 use crate::update::UpdateOrder;
-use std::time::Duration;
 
 /// One year as humantime defines it, so that it is formatted as `1year`.
 const YEAR: Duration = Duration::from_secs(31_557_600);
@@ -13,7 +14,11 @@ const YEAR: Duration = Duration::from_secs(31_557_600);
 pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     let is_job = spec.kind.is_job();
     let is_cron = spec.kind == WorkloadKind::Cron;
-    found.check(spec.job.is_none() || is_job, "job", "is only allowed for `type: job` and `type: cron`");
+    found.check(
+        spec.job.is_none() || is_job,
+        "job",
+        "is only allowed for `type: job` and `type: cron`",
+    );
     found.check(spec.cron.is_none() || is_cron, "cron", "is only allowed for `type: cron`");
     let problem = "is required for `type: cron`: for example, `cron: { schedule: \"30 3 * * *\" }`";
     found.check(spec.cron.is_some() || !is_cron, "cron", problem);
@@ -24,7 +29,8 @@ pub(super) fn check_kind(found: &mut Violations<'_>, spec: &WorkloadSpec) {
         found.check(
             spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none()),
             "job.ttlAfterFinished",
-            "is not allowed for `type: cron`: it would delete the schedule, and only the last run is kept anyway",
+            "is not allowed for `type: cron`: it would delete the schedule, and only the last run \
+             is kept anyway",
         );
         found.check_duration("cron.startingDeadline", cron.starting_deadline, SECOND..=30 * DAY);
     }
@@ -51,17 +57,18 @@ fn check_disruptions(found: &mut Violations<'_>, spec: &WorkloadSpec) {
     if spec.update.order == UpdateOrder::StartFirst {
         let problem = "`startFirst` is only allowed for `type: service`";
         found.check(spec.kind == WorkloadKind::Service, "update.order", problem);
-        let problem = "`startFirst` is not allowed with volumes, which the old task must release first: use `stopFirst`";
+        let problem = "`startFirst` is not allowed with volumes, which the old task must release \
+                       first: use `stopFirst`";
         found.check(!spec.template.has_volumes(), "update.order", problem);
     } else if spec.max_unavailable == Some(0) && !spec.kind.is_job() {
-        let problem =
-            "0 would prevent any task from being replaced: use 1, or `update: { order: startFirst }`";
+        let problem = "0 would prevent any task from being replaced: use 1, or `update: { order: \
+                       startFirst }`";
         found.add("disruptionBudget.maxUnavailable", problem);
     }
 }
 
-/// Validates a workload's cron schedule. This runs when a user submits the spec, not when the Raft log is
-/// applied, because the result depends on the scheduler's time zone database.
+/// Validates a workload's cron schedule. This runs when a user submits the spec, not when the Raft
+/// log is applied, because the result depends on the scheduler's time zone database.
 pub fn schedule_violations(spec: &WorkloadSpec) -> Vec<Violation> {
     let Some(Err(error)) = spec.cron.as_ref().map(Schedule::of) else { return Vec::new() };
     let field = match error {
@@ -73,10 +80,11 @@ pub fn schedule_violations(spec: &WorkloadSpec) -> Vec<Violation> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
     use crate::selector::Labels;
     use crate::validate::violations;
-    use serde_json::{Value, json};
 
     fn fields(kind: &str, more: Value) -> Vec<String> {
         let mut spec = json!({
@@ -106,7 +114,11 @@ mod tests {
             ("job", json!({"cron": nightly}), Some("spec.cron")),
             ("cron", json!({}), Some("spec.cron")),
             ("cron", json!({"cron": {"schedule": "0 0 31 2 *"}}), Some("spec.cron.schedule")),
-            ("cron", json!({"cron": {"schedule": "@daily", "timeZone": "Mars"}}), Some("spec.cron.timeZone")),
+            (
+                "cron",
+                json!({"cron": {"schedule": "@daily", "timeZone": "Mars"}}),
+                Some("spec.cron.timeZone"),
+            ),
             ("job", json!({"replicas": 3}), None),
             ("job", json!({"replicas": 3, "job": {"completions": 5}}), Some("spec.replicas")),
             ("job", json!({"job": {"parallelism": 0}}), Some("spec.job.parallelism")),
@@ -125,7 +137,11 @@ mod tests {
             ),
             ("service", json!({"maxUnavailable": 0}), Some("spec.disruptionBudget.maxUnavailable")),
         ] {
-            assert_eq!(fields(kind, more.clone()).first().map(String::as_str), field, "{kind} {more}");
+            assert_eq!(
+                fields(kind, more.clone()).first().map(String::as_str),
+                field,
+                "{kind} {more}"
+            );
         }
     }
 }

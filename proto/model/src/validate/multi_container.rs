@@ -5,7 +5,8 @@ use crate::health::Health;
 use crate::multi_container::CONTAINERS_MAX;
 use crate::spec::{Container, Template, VolumeMount};
 
-/// Maximum length of a container name in a multi-container task. The name becomes part of directory names.
+/// Maximum length of a container name in a multi-container task. The name becomes part of directory
+/// names.
 const CONTAINER_NAME_MAX: usize = 40;
 
 pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) {
@@ -15,12 +16,17 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         all.len() <= CONTAINERS_MAX,
         field,
         format_args!(
-            "{} containers exceed the maximum of {CONTAINERS_MAX}; split them into several workloads. Compose services that share a \
-            volume become one workload: mount a shared host directory instead (docs/data.md)",
+            "{} containers exceed the maximum of {CONTAINERS_MAX}; split them into several \
+             workloads. Compose services that share a volume become one workload: mount a shared \
+             host directory instead (docs/data.md)",
             all.len()
         ),
     );
-    found.check(all.iter().any(|container| !container.is_init), field, "must have at least one container");
+    found.check(
+        all.iter().any(|container| !container.is_init),
+        field,
+        "must have at least one container",
+    );
     for (i, container) in all.iter().enumerate().take(CONTAINERS_MAX) {
         let found = &mut found.within(template.container_path(i));
         check_dependencies(found, template, i);
@@ -31,8 +37,9 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
         if all.len() == 1 {
             continue;
         }
-        let problem =
-            format_args!("must be at most {CONTAINER_NAME_MAX} characters in a multi-container task");
+        let problem = format_args!(
+            "must be at most {CONTAINER_NAME_MAX} characters in a multi-container task"
+        );
         found.check(container.name.len() <= CONTAINER_NAME_MAX, "name", problem);
         if container.is_init {
             check_init(found, container);
@@ -44,9 +51,11 @@ pub(super) fn check_containers(found: &mut Violations<'_>, template: &Template) 
 }
 
 fn check_systemd(found: &mut Violations<'_>, template: &Template) {
-    let problem = "can't be set with `shareProcessNamespace`: systemd needs a PID namespace of its own";
+    let problem =
+        "can't be set with `shareProcessNamespace`: systemd needs a PID namespace of its own";
     found.check(!template.share_process_namespace, "systemd", problem);
-    let problem = "can't be set with a `cpuBaseline`, which systemd doesn't pass on to its services";
+    let problem =
+        "can't be set with a `cpuBaseline`, which systemd doesn't pass on to its services";
     found.check(crate::is_default(&template.cpu_baseline.unwrap_or_default()), "systemd", problem);
 }
 
@@ -56,23 +65,31 @@ fn check_rseq(found: &mut Violations<'_>, template: &Template, container: &Conta
     found.check(
         is_confined || !container.security_context.allow_rseq,
         "securityContext.allowRseq",
-        "lets the container take over its node during a migration (docs/security.md), so it must select nodes that \
-        accept this risk: add `nodeSelector: { rseq: allowed }`",
+        "lets the container take over its node during a migration (docs/security.md), so it must \
+         select nodes that accept this risk: add `nodeSelector: { rseq: allowed }`",
     );
 }
 
-/// Validates a container's `dependsOn` list against the start order: sidecars start in manifest order, and
-/// the main container starts last.
+/// Validates a container's `dependsOn` list against the start order: sidecars start in manifest
+/// order, and the main container starts last.
 fn check_dependencies(found: &mut Violations<'_>, template: &Template, index: usize) {
     let container = &template.containers[index];
     let main = &template.container().name;
     for (i, name) in container.depends_on.iter().enumerate() {
-        let position = template.containers.iter().position(|other| other.name == *name && !other.is_init);
+        let position =
+            template.containers.iter().position(|other| other.name == *name && !other.is_init);
         let problem = match position {
-            _ if container.is_init => "init containers run in the order listed: remove `dependsOn`".into(),
-            None => format!("{name:?} is not in `containers`; `dependsOn` names sidecars of the same task"),
+            _ if container.is_init => {
+                "init containers run in the order listed: remove `dependsOn`".into()
+            }
+            None => format!(
+                "{name:?} is not in `containers`; `dependsOn` names sidecars of the same task"
+            ),
             Some(_) if name == main => {
-                format!("{name:?} is the main container, which starts last: list another container first")
+                format!(
+                    "{name:?} is the main container, which starts last: list another container \
+                     first"
+                )
             }
             Some(position) if position >= index && container.name != *main => {
                 format!("list {name:?} before this container")
@@ -92,7 +109,8 @@ fn check_init(found: &mut Violations<'_>, container: &Container) {
         ("lifecycle", !crate::is_default(&container.lifecycle)),
         ("ports", !container.ports.is_empty()),
     ] {
-        let problem = "is not allowed on an init container, which exits before the task serves traffic";
+        let problem =
+            "is not allowed on an init container, which exits before the task serves traffic";
         found.check(!is_set, field, problem);
     }
 }
@@ -102,19 +120,22 @@ fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Conta
     found.check(container.name != *other, "name", format_args!("{other:?} is listed twice"));
     for (i, port) in container.ports.iter().enumerate() {
         let mut theirs = earlier.ports.iter().filter(|theirs| theirs.protocol == port.protocol);
-        let problem =
-            format_args!("container {other} already uses this port, and the containers share one network");
+        let problem = format_args!(
+            "container {other} already uses this port, and the containers share one network"
+        );
         let is_free = theirs.clone().all(|theirs| theirs.port != port.port);
         found.check(is_free, format_args!("ports[{i}].port"), problem);
         let is_free = port.publish.is_none() || theirs.all(|theirs| theirs.publish != port.publish);
         found.check(is_free, format_args!("ports[{i}].publish"), problem);
     }
-    let settings = |v: &VolumeMount| (v.size, v.reserve, v.replicas, v.replication_interval, v.max_lag);
+    let settings =
+        |v: &VolumeMount| (v.size, v.reserve, v.replicas, v.replication_interval, v.max_lag);
     for (i, volume) in container.volumes.iter().enumerate() {
         let mut same = earlier.volumes.iter().filter(|theirs| theirs.name == volume.name);
         let agrees = same.all(|theirs| settings(theirs) == settings(volume));
         let problem = format_args!(
-            "container {other} mounts the same volume: size, reserve, replicas, replicationInterval and maxLag must match"
+            "container {other} mounts the same volume: size, reserve, replicas, \
+             replicationInterval and maxLag must match"
         );
         found.check(agrees, format_args!("volumes[{i}]"), problem);
     }
@@ -122,8 +143,9 @@ fn check_pair(found: &mut Violations<'_>, container: &Container, earlier: &Conta
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::{Value, json};
+
+    use super::*;
 
     fn check(first: Value, second: Value, expected: &[&str]) {
         let container = |(name, mut more): (&str, Value)| {
@@ -134,23 +156,33 @@ mod tests {
         let containers = [("one", first), ("two", second)].map(container);
         let template = serde_json::from_value(json!({"containers": containers})).unwrap();
         let found = Violations::collect("", |found| check_containers(found, &template));
-        let fields: Vec<_> = found.iter().map(|one| one.field.trim_start_matches("spec.template.")).collect();
+        let fields: Vec<_> =
+            found.iter().map(|one| one.field.trim_start_matches("spec.template.")).collect();
         assert_eq!(fields, expected);
     }
 
     #[test]
     fn conflicting_containers_are_rejected() {
         let port = |port: u16, publish: u16| json!({"ports": [{"port": port, "publish": publish}]});
-        let volume = |size: &str| json!({"volumes": [{"name": "data", "mountPath": "/data", "size": size}]});
+        let volume =
+            |size: &str| json!({"volumes": [{"name": "data", "mountPath": "/data", "size": size}]});
         check(json!({"isInit": true}), json!({}), &[]);
         check(json!({"isInit": true}), json!({"isInit": true}), &["containers"]);
-        check(json!({"isInit": true, "ports": [{"port": 80}]}), json!({}), &["initContainers[0].ports"]);
+        check(
+            json!({"isInit": true, "ports": [{"port": 80}]}),
+            json!({}),
+            &["initContainers[0].ports"],
+        );
         check(json!({}), json!({"name": "one"}), &["containers[1].name"]);
         check(json!({"dependsOn": ["two"]}), json!({}), &[]);
         check(json!({"dependsOn": ["db"]}), json!({}), &["containers[0].dependsOn[0]"]);
         check(json!({}), json!({"dependsOn": ["one"]}), &["containers[1].dependsOn[0]"]);
         check(json!({}), json!({"dependsOn": ["two"]}), &["containers[1].dependsOn[0]"]);
-        check(json!({"isInit": true}), json!({"dependsOn": ["one"]}), &["containers[0].dependsOn[0]"]);
+        check(
+            json!({"isInit": true}),
+            json!({"dependsOn": ["one"]}),
+            &["containers[0].dependsOn[0]"],
+        );
         check(port(80, 8080), port(81, 8081), &[]);
         check(port(80, 8080), port(80, 8081), &["containers[1].ports[0].port"]);
         check(port(80, 8080), port(81, 8080), &["containers[1].ports[0].publish"]);

@@ -9,7 +9,11 @@ pub(crate) fn check_namespace_spec(found: &mut Violations<'_>, spec: &NamespaceS
     check_quantities(&mut found.within("defaultLimits"), spec.default_limits);
 
     for name in spec.quota.counted_resources.keys() {
-        found.check(is_label_key(name), "quota.countedResources", format_args!("invalid name {name:?}"));
+        found.check(
+            is_label_key(name),
+            "quota.countedResources",
+            format_args!("invalid name {name:?}"),
+        );
     }
 
     for taint in &spec.policy.tolerations {
@@ -22,7 +26,8 @@ pub(crate) fn check_namespace_spec(found: &mut Violations<'_>, spec: &NamespaceS
 
     for domain in &spec.policy.domains {
         let problem = format_args!(
-            "invalid domain {domain:?}: write one such as example.com, which includes all names below it"
+            "invalid domain {domain:?}: write one such as example.com, which includes all names \
+             below it"
         );
         found.check(domain == ANY || domain.split('.').all(is_label), "policy.domains", problem);
     }

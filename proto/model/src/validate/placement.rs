@@ -1,11 +1,12 @@
-//! Validates a workload's placement rules and autoscaling settings. Problems that depend on the cluster's
-//! current nodes are not checked here; the scheduler warns about them instead.
+//! Validates a workload's placement rules and autoscaling settings. Problems that depend on the
+//! cluster's current nodes are not checked here; the scheduler warns about them instead.
+
+use std::time::Duration;
 
 use super::{DAY, REPLICAS_MAX, Violations, is_label_key};
 use crate::placement::{Affinity, Autoscaling};
 use crate::selector::{Selector, contradiction};
 use crate::spec::{Template, WorkloadKind, WorkloadSpec};
-use std::time::Duration;
 
 /// Maximum number of placement rules of one kind. Each rule is evaluated against every node.
 const RULES_MAX: usize = 16;
@@ -17,21 +18,28 @@ pub(super) fn check_placement(found: &mut Violations<'_>, name: &str, spec: &Wor
     check_affinity(&mut found.within("template.affinity"), name, &template.affinity);
     check_keys(&mut found.within("template"), template);
     // Skip oversized lists and selectors: they are rejected anyway, and would be slow to compare.
-    let required = template.affinity.nodes.iter().take(RULES_MAX).filter_map(|rule| rule.require.as_ref());
+    let required =
+        template.affinity.nodes.iter().take(RULES_MAX).filter_map(|rule| rule.require.as_ref());
     let required: Vec<_> = required.filter(|one| is_short(one)).collect();
     if let Some(key) = contradiction(&template.node_selector, &required) {
-        let problem =
-            format_args!("no value of the label {key} satisfies both `nodeSelector` and every `require`");
+        let problem = format_args!(
+            "no value of the label {key} satisfies both `nodeSelector` and every `require`"
+        );
         found.add("template.affinity.nodes", problem);
     }
     if spec.kind == WorkloadKind::Daemon {
-        let problem = "a daemon runs one task on each eligible node, so only node label rules are allowed";
+        let problem =
+            "a daemon runs one task on each eligible node, so only node label rules are allowed";
         found.check(!template.affinity.names_workloads(), "template.affinity", problem);
         found.check(template.topology_spread.is_empty(), "template.topologySpread", problem);
     }
     found.check_duration("lease", spec.lease.unwrap_or_default(), Duration::ZERO..=DAY);
     if let Some(autoscaling) = &spec.autoscaling {
-        found.check(spec.kind == WorkloadKind::Service, "autoscaling", "is only allowed for `type: service`");
+        found.check(
+            spec.kind == WorkloadKind::Service,
+            "autoscaling",
+            "is only allowed for `type: service`",
+        );
         check_autoscaling(&mut found.within("autoscaling"), autoscaling);
     }
 }
@@ -67,12 +75,14 @@ fn check_keys(found: &mut Violations<'_>, template: &Template) {
     ];
     let Affinity { nodes, with, away_from } = &template.affinity;
     let lengths = keys.iter().map(|(field, keys)| (*field, keys.len()));
-    for (field, length) in lengths.chain([("affinity", nodes.len() + with.len() + away_from.len())]) {
+    for (field, length) in lengths.chain([("affinity", nodes.len() + with.len() + away_from.len())])
+    {
         found.check(length <= RULES_MAX, field, format_args!("has more than {RULES_MAX} entries"));
     }
     for (field, keys) in &keys {
         for (i, key) in keys.iter().enumerate().take(RULES_MAX) {
-            let problem = format_args!("invalid name {key:?}: use a label key such as `gpu` or `zone`");
+            let problem =
+                format_args!("invalid name {key:?}: use a label key such as `gpu` or `zone`");
             found.check(is_label_key(key), field, problem);
             found.check(!keys[..i].contains(key), field, format_args!("{key:?} is listed twice"));
         }
@@ -94,8 +104,9 @@ fn check_autoscaling(found: &mut Violations<'_>, autoscaling: &Autoscaling) {
 
 #[cfg(test)]
 mod tests {
-    use crate::validate::violations;
     use serde_json::{Value, json};
+
+    use crate::validate::violations;
 
     fn check(spec: &Value, template: &Value, expected: &str) {
         let mut whole = json!({"kind": "service", "replicas": 1, "template": {"containers": [{"name": "a", "image": "a"}]}});
@@ -108,7 +119,10 @@ mod tests {
     #[test]
     fn contradictory_rules_are_rejected() {
         for (template, expected) in [
-            (json!({"affinity": {"with": ["db"], "awayFrom": ["db"]}}), "affinity.with: db is also in"),
+            (
+                json!({"affinity": {"with": ["db"], "awayFrom": ["db"]}}),
+                "affinity.with: db is also in",
+            ),
             (json!({"affinity": {"with": ["web"]}}), "affinity.with: web is this workload"),
             (json!({"affinity": {"nodes": [{}]}}), "affinity.nodes[0]: must have exactly one"),
             (
@@ -132,8 +146,16 @@ mod tests {
             check(&json!({}), &template, &format!("spec.template.{expected}"));
         }
         let scaling = |min: u32| json!({"minReplicas": min, "maxReplicas": 2, "targetCpu": "1"});
-        check(&json!({"autoscaling": scaling(3)}), &json!({}), "spec.autoscaling.minReplicas: 3 exceeds");
-        check(&json!({"autoscaling": scaling(1), "kind": "job"}), &json!({}), "spec.autoscaling: is only");
+        check(
+            &json!({"autoscaling": scaling(3)}),
+            &json!({}),
+            "spec.autoscaling.minReplicas: 3 exceeds",
+        );
+        check(
+            &json!({"autoscaling": scaling(1), "kind": "job"}),
+            &json!({}),
+            "spec.autoscaling: is only",
+        );
         check(
             &json!({"kind": "daemon"}),
             &json!({"affinity": {"with": ["db"]}}),

@@ -5,11 +5,11 @@ use crate::resources::MemoryBytes;
 use crate::sandbox::SecurityContext;
 use crate::spec::Container;
 
-/// Valid range of `ulimits.nofile`. A migration needs a few free descriptors in each process, and the kernel
-/// allows at most 2^30.
+/// Valid range of `ulimits.nofile`. A migration needs a few free descriptors in each process, and
+/// the kernel allows at most 2^30.
 const OPEN_FILES: std::ops::RangeInclusive<u64> = 64..=1 << 30;
-/// Minimum I/O limits for a container's volumes. Below them, a single I/O request blocks for seconds, during
-/// which its process can't be frozen or killed.
+/// Minimum I/O limits for a container's volumes. Below them, a single I/O request blocks for
+/// seconds, during which its process can't be frozen or killed.
 const IO_BPS_MIN: MemoryBytes = MemoryBytes(1 << 20);
 const IOPS_MIN: u32 = 10;
 /// Maximum number of tmpfs mounts per container.
@@ -18,24 +18,31 @@ const TMPFS_MAX: usize = 32;
 const TMPFS_BYTES_MIN: u64 = 4096;
 
 /// The capabilities that a container may have (docs/security.md).
-const ALLOWED_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE MKNOD \
-    NET_BIND_SERVICE NET_BROADCAST NET_RAW SETFCAP SETGID SETPCAP SETUID SYS_CHROOT SYS_NICE SYS_PTRACE SYS_RESOURCE";
+const ALLOWED_CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID \
+                                    IPC_LOCK IPC_OWNER KILL LEASE MKNOD NET_BIND_SERVICE \
+                                    NET_BROADCAST NET_RAW SETFCAP SETGID SETPCAP SETUID \
+                                    SYS_CHROOT SYS_NICE SYS_PTRACE SYS_RESOURCE";
 
 /// The capabilities that no container may have, each with the reason.
 const FORBIDDEN_CAPABILITIES: [(&str, &str); 4] = [
-    ("ALL", "it includes NET_ADMIN and SYS_ADMIN; list only the capabilities that the application needs"),
+    (
+        "ALL",
+        "it includes NET_ADMIN and SYS_ADMIN; list only the capabilities that the application \
+         needs",
+    ),
     (
         "NET_ADMIN",
-        "it exposes the kernel's netfilter to the container, and a migration would lose the routes and rules that it sets; \
-        use `allowFrom`, `egress` and `publish` instead",
+        "it exposes the kernel's netfilter to the container, and a migration would lose the \
+         routes and rules that it sets; use `allowFrom`, `egress` and `publish` instead",
     ),
     (
         "SYS_ADMIN BPF PERFMON CHECKPOINT_RESTORE",
-        "the sandbox forbids mounts, namespaces, BPF and similar operations; run the application directly on the node",
+        "the sandbox forbids mounts, namespaces, BPF and similar operations; run the application \
+         directly on the node",
     ),
     (
-        "AUDIT_CONTROL AUDIT_READ BLOCK_SUSPEND LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE SYSLOG SYS_BOOT SYS_MODULE SYS_PACCT \
-         SYS_RAWIO SYS_TIME SYS_TTY_CONFIG WAKE_ALARM",
+        "AUDIT_CONTROL AUDIT_READ BLOCK_SUSPEND LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE SYSLOG \
+         SYS_BOOT SYS_MODULE SYS_PACCT SYS_RAWIO SYS_TIME SYS_TTY_CONFIG WAKE_ALARM",
         "it grants privileges over the whole node; run the application directly on the node",
     ),
 ];
@@ -58,20 +65,33 @@ pub(super) fn check_sandbox(found: &mut Violations<'_>, container: &Container) {
     );
     check_io(found, container);
     check_tmpfs(found, container);
-    check_capabilities(&mut found.within("securityContext.capabilities"), &container.security_context);
+    check_capabilities(
+        &mut found.within("securityContext.capabilities"),
+        &container.security_context,
+    );
 }
 
 fn check_io(found: &mut Violations<'_>, container: &Container) {
     let io = container.io_limits;
     for (field, rate) in [("readBps", io.read_bps), ("writeBps", io.write_bps)] {
-        let problem = format_args!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
-        found.check(rate.is_none_or(|rate| rate >= IO_BPS_MIN), format_args!("ioLimits.{field}"), problem);
+        let problem =
+            format_args!("is too low: use at least {IO_BPS_MIN}, or omit it for no limit");
+        found.check(
+            rate.is_none_or(|rate| rate >= IO_BPS_MIN),
+            format_args!("ioLimits.{field}"),
+            problem,
+        );
     }
     for (field, rate) in [("readIops", io.read_iops), ("writeIops", io.write_iops)] {
         let problem = format_args!("is too low: use at least {IOPS_MIN}, or omit it for no limit");
-        found.check(rate.is_none_or(|rate| rate >= IOPS_MIN), format_args!("ioLimits.{field}"), problem);
+        found.check(
+            rate.is_none_or(|rate| rate >= IOPS_MIN),
+            format_args!("ioLimits.{field}"),
+            problem,
+        );
     }
-    let problem = "applies only to volumes, and this container has none: add a volume, or remove the limit";
+    let problem =
+        "applies only to volumes, and this container has none: add a volume, or remove the limit";
     found.check(crate::is_default(&io) || !container.volumes.is_empty(), "ioLimits", problem);
 }
 
@@ -88,14 +108,19 @@ fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
         format_args!("has more than {TMPFS_MAX} entries"),
     );
     let volumes = container.volumes.iter().map(|volume| &volume.mount_path);
-    let mut taken: Vec<_> = volumes.chain(container.host_paths.iter().map(|host| &host.mount_path)).collect();
+    let mut taken: Vec<_> =
+        volumes.chain(container.host_paths.iter().map(|host| &host.mount_path)).collect();
     for (i, tmpfs) in container.tmpfs.iter().enumerate().take(TMPFS_MAX) {
         let found = &mut found.within(format_args!("tmpfs[{i}]"));
         let dir = &tmpfs.mount_path;
         if dir == "/dev/shm" {
-            found.add("mountPath", "/dev/shm is mounted in every container: set its size with `shmSize`");
+            found.add(
+                "mountPath",
+                "/dev/shm is mounted in every container: set its size with `shmSize`",
+            );
         } else if taken.contains(&dir) {
-            found.add("mountPath", format!("{dir:?} is already a mount point: choose another path"));
+            found
+                .add("mountPath", format!("{dir:?} is already a mount point: choose another path"));
         } else {
             found.check_mount_path("mountPath", dir);
         }
@@ -106,14 +131,24 @@ fn check_tmpfs(found: &mut Violations<'_>, container: &Container) {
 
 fn check_capabilities(found: &mut Violations<'_>, security: &SecurityContext) {
     let refusal = |name: &str| {
-        FORBIDDEN_CAPABILITIES.iter().find(|(names, _)| contains_capability(names, name)).map(|(_, why)| why)
+        FORBIDDEN_CAPABILITIES
+            .iter()
+            .find(|(names, _)| contains_capability(names, name))
+            .map(|(_, why)| why)
     };
-    let unknown =
-        |name: &str| format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW");
+    let unknown = |name: &str| {
+        format!("unknown capability {name:?}: use a name from capabilities(7), such as NET_RAW")
+    };
     for (i, name) in security.capabilities.add.iter().enumerate() {
-        let problem = refusal(name)
-            .map_or_else(|| unknown(name), |why| format!("capability {name} is not allowed: {why}"));
-        found.check(contains_capability(ALLOWED_CAPABILITIES, name), format_args!("add[{i}]"), problem);
+        let problem = refusal(name).map_or_else(
+            || unknown(name),
+            |why| format!("capability {name} is not allowed: {why}"),
+        );
+        found.check(
+            contains_capability(ALLOWED_CAPABILITIES, name),
+            format_args!("add[{i}]"),
+            problem,
+        );
     }
     for (i, name) in security.capabilities.drop.iter().enumerate() {
         let is_known = contains_capability(ALLOWED_CAPABILITIES, name) || refusal(name).is_some();
@@ -121,7 +156,8 @@ fn check_capabilities(found: &mut Violations<'_>, security: &SecurityContext) {
     }
 }
 
-/// Whether a space-separated list contains a capability. Accepts `NET_RAW`, `CAP_NET_RAW` and `net_raw`.
+/// Whether a space-separated list contains a capability. Accepts `NET_RAW`, `CAP_NET_RAW` and
+/// `net_raw`.
 fn contains_capability(names: &str, name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     let short = name.strip_prefix("CAP_").filter(|short| *short != "ALL").unwrap_or(&name);
@@ -130,8 +166,9 @@ fn contains_capability(names: &str, name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn invalid_sandbox_settings_are_rejected() {
@@ -139,7 +176,10 @@ mod tests {
         let tmpfs = |one, other| json!({"tmpfs": [{"mountPath": one}, {"mountPath": other}]});
         for (mut container, expected) in [
             (add("cap_net_raw"), ""),
-            (add("NET_ADMIN"), ".securityContext.capabilities.add[0]: capability NET_ADMIN is not allowed"),
+            (
+                add("NET_ADMIN"),
+                ".securityContext.capabilities.add[0]: capability NET_ADMIN is not allowed",
+            ),
             (
                 add("cap_sys_admin"),
                 ".securityContext.capabilities.add[0]: capability cap_sys_admin is not allowed",
@@ -160,14 +200,20 @@ mod tests {
             (tmpfs("/run/lock", "/run"), ""),
             (tmpfs("/run", "/run"), ".tmpfs[1].mountPath: \"/run\" is already a mount point"),
             (tmpfs("/run", "/proc/sys"), ".tmpfs[1].mountPath"),
-            (tmpfs("/run", "/dev/shm"), ".tmpfs[1].mountPath: /dev/shm is mounted in every container"),
+            (
+                tmpfs("/run", "/dev/shm"),
+                ".tmpfs[1].mountPath: /dev/shm is mounted in every container",
+            ),
         ] {
             container["name"] = "main".into();
             container["image"] = "redis:7".into();
             let container = serde_json::from_value(container).unwrap();
             let found = Violations::collect(".", |found| check_sandbox(found, &container));
             let message: String = found.iter().map(ToString::to_string).collect();
-            assert!(message.starts_with(expected) && message.is_empty() == expected.is_empty(), "{message}");
+            assert!(
+                message.starts_with(expected) && message.is_empty() == expected.is_empty(),
+                "{message}"
+            );
         }
     }
 }

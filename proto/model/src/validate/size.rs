@@ -1,4 +1,5 @@
-//! Validates the size of a spec. This comes first, because other checks compare list items pairwise.
+//! Validates the size of a spec. This comes first, because other checks compare list items
+//! pairwise.
 
 use serde::Serialize;
 
@@ -10,7 +11,8 @@ pub(crate) fn check_size(found: &mut Violations<'_>, labels: &Labels, spec: &imp
     let bytes = stored_bytes(labels) + stored_bytes(spec);
     if bytes > SPEC_BYTES_MAX {
         let problem = format_args!(
-            "takes {} KiB with its labels, but the fixed limit is {} KiB; move large values into a config or the image",
+            "takes {} KiB with its labels, but the fixed limit is {} KiB; move large values into \
+             a config or the image",
             bytes.div_ceil(1024),
             SPEC_BYTES_MAX >> 10
         );
@@ -30,8 +32,9 @@ pub(super) fn check_lengths(found: &mut Violations<'_>, template: &Template) {
     for (i, container) in template.containers.iter().enumerate() {
         let mounts = container.volumes.len() + container.host_paths.len();
         if mounts > MOUNTS_MAX {
-            let problem =
-                format_args!("has {mounts} volumes and host paths, but the fixed limit is {MOUNTS_MAX}");
+            let problem = format_args!(
+                "has {mounts} volumes and host paths, but the fixed limit is {MOUNTS_MAX}"
+            );
             found.add(template.container_path(i), problem);
         }
     }

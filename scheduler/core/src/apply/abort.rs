@@ -1,13 +1,15 @@
-//! The only place where a migration becomes `Aborted`. For the other outcome, commit, see [`super::report`].
+//! The only place where a migration becomes `Aborted`. For the other outcome, commit, see
+//! [`super::report`].
+
+use dray_model::ids::MigrationId;
+use dray_model::{Migration, MigrationPhase, Task};
 
 use super::volume_bases;
 use crate::migration_group;
 use crate::state::{MigrationResult, State};
-use dray_model::ids::MigrationId;
-use dray_model::{Migration, MigrationPhase, Task};
 
-/// Aborts a migration, and the others in its migration group, unless they are already committed or aborted.
-/// Returns whether it did. The source nodes keep ownership of the tasks.
+/// Aborts a migration, and the others in its migration group, unless they are already committed or
+/// aborted. Returns whether it did. The source nodes keep ownership of the tasks.
 pub(super) fn abort_undecided(
     state: &mut State,
     id: MigrationId,
@@ -20,14 +22,22 @@ pub(super) fn abort_undecided(
         return false;
     }
     for member in members {
-        let failure =
-            if member.id == id { failure.to_owned() } else { format!("group member {id} failed: {failure}") };
+        let failure = if member.id == id {
+            failure.to_owned()
+        } else {
+            format!("group member {id} failed: {failure}")
+        };
         abort_one(state, member, result, failure);
     }
     true
 }
 
-fn abort_one(state: &mut State, mut migration: Migration, result: MigrationResult, failure: String) {
+fn abort_one(
+    state: &mut State,
+    mut migration: Migration,
+    result: MigrationResult,
+    failure: String,
+) {
     if !migration.advance(MigrationPhase::Aborted, state.clock_ms()) {
         return;
     }

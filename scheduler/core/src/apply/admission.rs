@@ -1,7 +1,9 @@
-//! Admission: the checks of what namespaces share. They compare the state before a command with the state that it
-//! would produce, so they hold for every command, and the order of a transaction's steps doesn't matter.
+//! Admission: the checks of what namespaces share. They compare the state before a command with the
+//! state that it would produce, so they hold for every command, and the order of a transaction's
+//! steps doesn't matter.
 //!
-//! Only what a command adds is refused. A limit that was lowered stops nothing, and blocks no clean-up.
+//! Only what a command adds is refused. A limit that was lowered stops nothing, and blocks no
+//! clean-up.
 
 mod conflicts;
 mod policy;
@@ -24,7 +26,11 @@ use crate::refusal::Refusal;
 use crate::state::{Claim, State};
 
 /// Applies `op`, unless its result is refused.
-pub(super) fn admit(state: &mut State, op: &Op, apply: fn(&mut State, &Op) -> OpResult) -> OpResult {
+pub(super) fn admit(
+    state: &mut State,
+    op: &Op,
+    apply: fn(&mut State, &Op) -> OpResult,
+) -> OpResult {
     if is_exempt(op) {
         let result = apply(state, op);
         state.measure_changes();
@@ -44,20 +50,28 @@ pub(super) fn admit(state: &mut State, op: &Op, apply: fn(&mut State, &Op) -> Op
     Ok(reply)
 }
 
-/// Checks the result of an automatic rollback. A tenant can make a revision fail, so the policy binds it wherever a
-/// tenant may change workloads.
-pub(super) fn check_rollback(before: &State, after: &State, name: &WorkloadName) -> Result<(), Refusal> {
+/// Checks the result of an automatic rollback. A tenant can make a revision fail, so the policy
+/// binds it wherever a tenant may change workloads.
+pub(super) fn check_rollback(
+    before: &State,
+    after: &State,
+    name: &WorkloadName,
+) -> Result<(), Refusal> {
     let namespace = name.namespace();
     if before.has_tenant_operator(namespace) {
         let old = &before.require_workload(name)?.spec;
-        policy::check_workload(policy_of(before, namespace), Some(old), after.require_workload(name)?)?;
+        policy::check_workload(
+            policy_of(before, namespace),
+            Some(old),
+            after.require_workload(name)?,
+        )?;
     }
 
     quota::check(before, after, namespace)
 }
 
-/// Checks that a namespace's policy leaves room for another checkpoint or image. Its size isn't known beforehand, so the
-/// last one may exceed the limit.
+/// Checks that a namespace's policy leaves room for another checkpoint or image. Its size isn't
+/// known beforehand, so the last one may exceed the limit.
 ///
 /// # Errors
 /// Fails if the namespace has reached its `maxArtifactSize`.
@@ -65,8 +79,9 @@ pub fn check_artifact_room(state: &State, namespace: &str) -> Result<(), Refusal
     policy::check_artifacts(namespace, policy_of(state, namespace), state.artifact_bytes(namespace))
 }
 
-/// Like [`check_artifact_room`], for a periodic checkpoint. It is about to replace an older one, which therefore
-/// doesn't count. A tenant may have scheduled it, so the policy binds wherever a tenant may change workloads.
+/// Like [`check_artifact_room`], for a periodic checkpoint. It is about to replace an older one,
+/// which therefore doesn't count. A tenant may have scheduled it, so the policy binds wherever a
+/// tenant may change workloads.
 pub(super) fn check_periodic_checkpoint(state: &State, task: &TaskId) -> Result<(), Refusal> {
     let namespace = task.namespace();
     if !state.has_tenant_operator(namespace) {
@@ -77,13 +92,15 @@ pub(super) fn check_periodic_checkpoint(state: &State, task: &TaskId) -> Result<
         .checkpoints()
         .values()
         .filter(|older| older.subject.task == *task && older.reason == CheckpointOrigin::Policy);
-    let replaced_bytes = older.filter_map(|older| Some(older.file.as_ref()?.size_bytes)).max().unwrap_or(0);
+    let replaced_bytes =
+        older.filter_map(|older| Some(older.file.as_ref()?.size_bytes)).max().unwrap_or(0);
     let used_bytes = state.artifact_bytes(namespace).saturating_sub(replaced_bytes);
 
     policy::check_artifacts(namespace, policy_of(state, namespace), used_bytes)
 }
 
-/// Images are checked before their pull instead. A node that has stored one keeps it, so it must be recorded.
+/// Images are checked before their pull instead. A node that has stored one keeps it, so it must be
+/// recorded.
 fn check_new_checkpoints(before: &State, after: &State) -> Result<(), Refusal> {
     if !before.is_tenant_acting() {
         return Ok(());
@@ -99,8 +116,9 @@ fn check_new_checkpoints(before: &State, after: &State) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether an operation only carries out what was admitted before, or follows a change of the nodes. Such an operation
-/// can add tasks of daemons and copies of volumes, which no full namespace may prevent.
+/// Whether an operation only carries out what was admitted before, or follows a change of the
+/// nodes. Such an operation can add tasks of daemons and copies of volumes, which no full namespace
+/// may prevent.
 fn is_exempt(op: &Op) -> bool {
     if let Op::IfMatch { op, .. } = op {
         return is_exempt(op);
@@ -124,7 +142,8 @@ fn is_exempt(op: &Op) -> bool {
             | Op::ChangeTrust(_)
             | Op::RecordVolumes { .. }
     );
-    let is_recovery = matches!(op, Op::FailOver { .. } | Op::ForceFailover { .. } | Op::ResumeCluster { .. });
+    let is_recovery =
+        matches!(op, Op::FailOver { .. } | Op::ForceFailover { .. } | Op::ResumeCluster { .. });
     is_planned || is_about_nodes || is_recovery
 }
 
@@ -179,7 +198,8 @@ fn check_workload(before: &State, after: &State, workload: &Workload) -> Result<
     let bytes = secret_bytes(after, &workload.spec);
     if bytes > TASK_SECRET_BYTES_MAX && old.is_none_or(|old| bytes > secret_bytes(before, old)) {
         let problem = format!(
-            "each task of workload {} would get {} KiB of secrets and configs, but the fixed limit is {} KiB",
+            "each task of workload {} would get {} KiB of secrets and configs, but the fixed \
+             limit is {} KiB",
             workload.name,
             bytes >> 10,
             TASK_SECRET_BYTES_MAX >> 10
@@ -202,8 +222,10 @@ fn check_workload(before: &State, after: &State, workload: &Workload) -> Result<
 fn secret_bytes(state: &State, spec: &WorkloadSpec) -> usize {
     const PAGE_BYTES: usize = 4096;
 
-    let values =
-        spec.template.sources().filter_map(|source| Some(source.select(&state.secret(&source.id)?.values)));
+    let values = spec
+        .template
+        .sources()
+        .filter_map(|source| Some(source.select(&state.secret(&source.id)?.values)));
     // The ciphertext is in base64.
     values.flatten().map(|(_, value)| PAGE_BYTES.max(value.ciphertext.len() / 4 * 3)).sum()
 }

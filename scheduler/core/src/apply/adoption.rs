@@ -1,12 +1,15 @@
-//! Merges what the nodes report into a state that has lost log entries, so that resuming stops no running task.
+//! Merges what the nodes report into a state that has lost log entries, so that resuming stops no
+//! running task.
 //!
-//! A node's assignment is its share of the lost state. A node is *ahead* if the log lacks the position of its
-//! assignment; about the others, the log knows at least as much as they do. The rules:
+//! A node's assignment is its share of the lost state. A node is *ahead* if the log lacks the
+//! position of its assignment; about the others, the log knows at least as much as they do. The
+//! rules:
 //!
 //! - A task belongs to the node with the highest fencing epoch ([`tasks`]).
-//! - A workload is what the most recent assignment says. One that no node runs anymore doesn't start again
-//!   ([`workloads`]).
-//! - No data is deleted. A copy that the merged state doesn't list becomes a found volume ([`volumes`]).
+//! - A workload is what the most recent assignment says. One that no node runs anymore doesn't
+//!   start again ([`workloads`]).
+//! - No data is deleted. A copy that the merged state doesn't list becomes a found volume
+//!   ([`volumes`]).
 //!
 //! Reports are untrusted. What they change is returned as [`Difference`]s, which an admin confirms.
 
@@ -17,14 +20,17 @@ mod tests;
 mod volumes;
 mod workloads;
 
-use crate::outcome::{Change, Difference};
-use crate::state::{HeldNode, State, StateTables};
-use dray_model::assignment::{Assignment, VolumeAction};
-use dray_model::{Liveness, LogPosition, Node, NodeName};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-/// Reported epochs, revisions and IDs above this are ignored, so that a malicious node can't exhaust a counter.
+use dray_model::assignment::{Assignment, VolumeAction};
+use dray_model::{Liveness, LogPosition, Node, NodeName};
+
+use crate::outcome::{Change, Difference};
+use crate::state::{HeldNode, State, StateTables};
+
+/// Reported epochs, revisions and IDs above this are ignored, so that a malicious node can't
+/// exhaust a counter.
 const COUNTER_MAX: u64 = 1 << 53;
 
 /// One merge.
@@ -43,7 +49,8 @@ struct Adoption<'a> {
     differences: Vec<Difference>,
 }
 
-/// Merges the reports of a cluster that is on hold into its state, which must have no undecided migration.
+/// Merges the reports of a cluster that is on hold into its state, which must have no undecided
+/// migration.
 pub(super) fn adopt(state: &mut State) -> Vec<Difference> {
     let mut adoption = Adoption::new(state);
     adoption.adopt_nodes();
@@ -63,19 +70,26 @@ pub(super) fn adopt(state: &mut State) -> Vec<Difference> {
 }
 
 impl State {
-    /// Returns the nodes that haven't reported to a cluster on hold: those that the log or a report knows as working.
+    /// Returns the nodes that haven't reported to a cluster on hold: those that the log or a report
+    /// knows as working.
     pub fn missing_nodes(&self) -> BTreeSet<NodeName> {
         let Some(hold) = self.identity().hold() else { return BTreeSet::new() };
         let ahead = hold.reports.iter().filter(|(node, _)| hold.nodes.contains_key(*node));
         let mentioned = ahead.flat_map(|(_, report)| {
             let Assignment { peers, migrations, volumes, .. } = &report.assignment;
             let replication = volumes.values().filter_map(|action| match action {
-                VolumeAction::Send { node, .. } | VolumeAction::Keep { from: node, .. } => Some(node),
+                VolumeAction::Send { node, .. } | VolumeAction::Keep { from: node, .. } => {
+                    Some(node)
+                }
                 VolumeAction::Discard | VolumeAction::Retain | VolumeAction::Base => None,
             });
-            peers.keys().chain(migrations.values().map(|migration| &migration.peer)).chain(replication)
+            peers
+                .keys()
+                .chain(migrations.values().map(|migration| &migration.peer))
+                .chain(replication)
         });
-        let known = self.ready_nodes().map(|node| &node.name).chain(hold.nodes.keys()).chain(mentioned);
+        let known =
+            self.ready_nodes().map(|node| &node.name).chain(hold.nodes.keys()).chain(mentioned);
         known.filter(|node| !hold.reports.contains_key(*node)).cloned().collect()
     }
 }
@@ -83,15 +97,20 @@ impl State {
 impl<'a> Adoption<'a> {
     fn new(old: &'a State) -> Adoption<'a> {
         let all = old.identity().hold().into_iter().flat_map(|hold| &hold.reports);
-        let reports: BTreeMap<_, _> = all.map(|(node, report)| (node, &report.assignment)).collect();
+        let reports: BTreeMap<_, _> =
+            all.map(|(node, report)| (node, &report.assignment)).collect();
         let is_ahead = |one: &Assignment| {
             one.node.is_some() && old.identity().check_contains(one.position.as_ref()).is_err()
         };
-        let mut ahead: Vec<_> =
-            reports.iter().map(|(node, one)| (*node, *one)).filter(|(_, one)| is_ahead(one)).collect();
+        let mut ahead: Vec<_> = reports
+            .iter()
+            .map(|(node, one)| (*node, *one))
+            .filter(|(_, one)| is_ahead(one))
+            .collect();
         ahead.sort_by_key(|(_, one)| std::cmp::Reverse(rank(one)));
         let ahead_nodes = ahead.iter().map(|(node, _)| *node).collect();
-        let service_ips = old.workloads().values().filter_map(|workload| workload.service_ip).collect();
+        let service_ips =
+            old.workloads().values().filter_map(|workload| workload.service_ip).collect();
         Adoption {
             old,
             new: old.tables().clone(),
@@ -116,9 +135,13 @@ impl<'a> Adoption<'a> {
         let Some(hold) = self.old.identity().hold() else { return };
         for (name, _) in self.ahead.clone() {
             let object = Change::Node(name.clone());
-            let Some(node) = hold.reports.get(name).and_then(|report| self.reported_node(name, report))
+            let Some(node) =
+                hold.reports.get(name).and_then(|report| self.reported_node(name, report))
             else {
-                self.note(&object, "ignored: its overlay IP is invalid or taken; its tasks will be stopped");
+                self.note(
+                    &object,
+                    "ignored: its overlay IP is invalid or taken; its tasks will be stopped",
+                );
                 self.ahead.retain(|(other, _)| *other != name);
                 continue;
             };
@@ -136,7 +159,8 @@ impl<'a> Adoption<'a> {
         let now_ms = self.new.clock_ms;
         let known = self.old.node(name).filter(|known| known.overlay_ip == settings.overlay_ip);
         if known.is_none() {
-            let is_taken = self.new.nodes.values().any(|other| other.overlay_ip == settings.overlay_ip);
+            let is_taken =
+                self.new.nodes.values().any(|other| other.overlay_ip == settings.overlay_ip);
             (!is_taken && self.new.addresses.claim(settings.overlay_ip)).then_some(())?;
         }
         let new = || Node::new(name.clone(), report.info.clone(), settings.overlay_ip, now_ms);

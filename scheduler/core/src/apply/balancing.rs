@@ -1,12 +1,14 @@
-//! Applies the commands that configure automatic load balancing and that preempt lower-priority tasks.
+//! Applies the commands that configure automatic load balancing and that preempt lower-priority
+//! tasks.
+
+use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
+use dray_model::{DesiredState, TaskId};
 
 use super::{stale, tasks};
 use crate::command::Preemption;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
-use dray_model::balancer::{BalancerMode, BalancerSettings, QuietHours};
-use dray_model::{DesiredState, TaskId};
 
 pub(super) fn configure(
     state: &mut State,
@@ -27,25 +29,30 @@ pub(super) fn configure(
     }
     if new != *old {
         let quiet = new.quiet_hours.as_ref().map_or("none".into(), ToString::to_string);
-        let message = format!("mode: {}, eagerness: {}, quiet hours: {quiet}", new.mode, new.eagerness);
+        let message =
+            format!("mode: {}, eagerness: {}, quiet hours: {quiet}", new.mode, new.eagerness);
         state.info(&"cluster/balancer".to_owned(), "Configured", message);
         state.set_balancer(new);
     }
     Ok(Reply::Done)
 }
 
-/// Stops all the tasks chosen for preemption, or none if the plan is outdated. They are rescheduled wherever
-/// there is capacity.
+/// Stops all the tasks chosen for preemption, or none if the plan is outdated. They are rescheduled
+/// wherever there is capacity.
 pub(super) fn preempt(state: &mut State, preemption: &Preemption) -> OpResult {
     let Preemption { pending, node, victims } = preemption;
-    let priority = |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
+    let priority =
+        |id: &TaskId| state.workload(&id.workload).map(|workload| workload.spec.priority);
     let is_preemptible = |id: &TaskId| {
         let runs = state.task(id).is_some_and(|task| {
-            task.desired == DesiredState::Run && task.node.as_ref() == Some(node) && !has_stopped(task)
+            task.desired == DesiredState::Run
+                && task.node.as_ref() == Some(node)
+                && !has_stopped(task)
         });
         runs && priority(id) < priority(pending)
     };
-    let needs_room = |task| state.is_waiting(task) || state.node_of(task).is_some_and(|node| node.draining);
+    let needs_room =
+        |task| state.is_waiting(task) || state.node_of(task).is_some_and(|node| node.draining);
     if !(state.task(pending).is_some_and(needs_room) && victims.iter().all(is_preemptible)) {
         return Err(stale(format!("{pending} needs capacity on {node}")));
     }

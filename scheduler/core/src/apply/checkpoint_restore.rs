@@ -1,5 +1,11 @@
 //! Restores checkpoints, into their original task or as a new workload.
 
+use dray_model::checkpoint::CheckpointSubject;
+use dray_model::ids::{CheckpointName, NodeName, TaskId, WorkloadName};
+use dray_model::job::JobPolicy;
+use dray_model::spec::{WorkloadKind, WorkloadSpec};
+use dray_model::{DesiredState, image};
+
 use super::namespaces::check_within;
 use super::{network, tasks, workloads};
 use crate::checkpoints::{after_reboot, restorable};
@@ -7,11 +13,6 @@ use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::checkpoint::CheckpointSubject;
-use dray_model::ids::{CheckpointName, NodeName, TaskId, WorkloadName};
-use dray_model::job::JobPolicy;
-use dray_model::spec::{WorkloadKind, WorkloadSpec};
-use dray_model::{DesiredState, image};
 
 /// Restores a checkpoint, either into its original task or as a new workload.
 pub(super) fn restore(
@@ -27,8 +28,9 @@ pub(super) fn restore(
         Some(workload) => {
             subject.spec.migration.allow_file_renumbering |= allow_file_renumbering;
             if checkpoint.stats.had_locks && !subject.spec.migration.allow_file_renumbering {
-                let problem = "the task had file locks or open databases, and a copy's files get other device numbers, \
-                    which can corrupt the copy's data; accept that with --allow-file-renumbering";
+                let problem = "the task had file locks or open databases, and a copy's files get \
+                               other device numbers, which can corrupt the copy's data; accept \
+                               that with --allow-file-renumbering";
                 return Err(Refusal::invalid("as_workload", problem));
             }
             restore_as(state, name, subject, workload)
@@ -36,9 +38,13 @@ pub(super) fn restore(
     }
 }
 
-/// Stops the original task if it is running, and marks it to be restored from the checkpoint at its next
-/// placement.
-fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &CheckpointSubject) -> OpResult {
+/// Stops the original task if it is running, and marks it to be restored from the checkpoint at its
+/// next placement.
+fn restore_in_place(
+    state: &mut State,
+    name: &CheckpointName,
+    subject: &CheckpointSubject,
+) -> OpResult {
     check_original_task(state, name, subject)?;
     let id = &subject.task;
     let task = state.require_task(id)?;
@@ -56,8 +62,8 @@ fn restore_in_place(state: &mut State, name: &CheckpointName, subject: &Checkpoi
     Ok(Reply::Task { task: id.clone() })
 }
 
-/// After a node reboot, restores the node's tasks from the checkpoints that would be used if the node were
-/// lost.
+/// After a node reboot, restores the node's tasks from the checkpoints that would be used if the
+/// node were lost.
 pub(super) fn restore_after_reboot(state: &mut State, node: &NodeName) {
     let chosen = state.tasks_on(node).filter_map(|task| after_reboot(state, task));
     let names: Vec<CheckpointName> = chosen.map(|checkpoint| checkpoint.name.clone()).collect();
@@ -74,7 +80,8 @@ fn check_original_task(
     subject: &CheckpointSubject,
 ) -> Result<(), Refusal> {
     let id = &subject.task;
-    let no_place = |why: String| Refusal::CannotRestoreInPlace { name: name.clone(), task: id.clone(), why };
+    let no_place =
+        |why: String| Refusal::CannotRestoreInPlace { name: name.clone(), task: id.clone(), why };
     let workload = &id.workload;
     let Some(found) = state.workload(workload) else {
         return Err(no_place(format!("workload {workload} no longer exists")));
@@ -97,7 +104,8 @@ fn check_original_task(
             format!("image {called} of workload {workload} has a different digest now")
         }
         _ => format!(
-            "the template of workload {workload} has changed; apply the manifest that the checkpoint was taken with"
+            "the template of workload {workload} has changed; apply the manifest that the \
+             checkpoint was taken with"
         ),
     }))
 }
@@ -133,5 +141,13 @@ fn single_task_spec(spec: WorkloadSpec) -> WorkloadSpec {
     };
     let job = spec.job.map(|job| JobPolicy { completions: 1, ..job });
     // The original keeps what leads clients to it.
-    WorkloadSpec { kind, replicas: 1, job, cron: None, floating_ip: None, ingress: Vec::new(), ..spec }
+    WorkloadSpec {
+        kind,
+        replicas: 1,
+        job,
+        cron: None,
+        floating_ip: None,
+        ingress: Vec::new(),
+        ..spec
+    }
 }

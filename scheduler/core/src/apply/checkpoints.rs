@@ -1,7 +1,18 @@
 //! Checkpoint lifecycle: creation, completion, failure and deletion.
 //!
-//! While a checkpoint is in progress, its task keeps its node and fencing epoch. A task stop, node loss or
-//! node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
+//! While a checkpoint is in progress, its task keeps its node and fencing epoch. A task stop, node
+//! loss or node reboot fails the checkpoint in the same Raft log entry, and migrations are refused.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::assignment::{CheckpointEvent, CheckpointReport};
+use dray_model::checkpoint::{
+    CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject,
+};
+use dray_model::ids::{CheckpointName, Epoch, NAME_MAX, NodeName, TaskId, WorkloadName};
+use dray_model::migration::{DirtyTracking, MigrationParams};
+use dray_model::spec::{MigrationMode, OnTimeout, Template, WorkloadSpec};
+use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Node, Task};
 
 use super::admission::check_periodic_checkpoint;
 use super::namespaces::check_within;
@@ -12,16 +23,9 @@ use crate::outcome::Reply;
 use crate::place::checkpointing::check;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::assignment::{CheckpointEvent, CheckpointReport};
-use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats, CheckpointSubject};
-use dray_model::ids::{CheckpointName, Epoch, NAME_MAX, NodeName, TaskId, WorkloadName};
-use dray_model::migration::{DirtyTracking, MigrationParams};
-use dray_model::spec::{MigrationMode, OnTimeout, Template, WorkloadSpec};
-use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Node, Task};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Number of failed checkpoints kept per workload for diagnosis, in addition to each task's latest periodic
-/// attempt.
+/// Number of failed checkpoints kept per workload for diagnosis, in addition to each task's latest
+/// periodic attempt.
 const FAILED_CHECKPOINTS_KEPT: usize = 20;
 
 /// Records a new checkpoint, which makes the task's node take it.
@@ -86,7 +90,8 @@ fn generate_name(state: &State, task: &TaskId) -> CheckpointName {
         let end = format!("-{number}");
         let mut begin = task.short();
         begin.truncate(NAME_MAX - end.len());
-        if let Ok(name) = format!("{}{end}.{}", begin.trim_end_matches('-'), task.namespace()).parse()
+        if let Ok(name) =
+            format!("{}{end}.{}", begin.trim_end_matches('-'), task.namespace()).parse()
             && state.checkpoint(&name).is_none()
         {
             return name;
@@ -117,20 +122,28 @@ pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &Checkpoi
     let Some(checkpoint) = state.checkpoint(&report.checkpoint).cloned() else { return };
     let awaited = checkpoint.phase == CheckpointPhase::Taking && checkpoint.node == *node;
     match &report.event {
-        CheckpointEvent::Taken { file, stats } if awaited => complete(state, checkpoint, file, *stats),
+        CheckpointEvent::Taken { file, stats } if awaited => {
+            complete(state, checkpoint, file, *stats)
+        }
         CheckpointEvent::Failed { failure } if awaited => {
             fail(state, checkpoint, &format!("{node}: {failure}"));
         }
-        // The checkpoint was decided in the meantime. The node learns the outcome from its assignment.
+        // The checkpoint was decided in the meantime. The node learns the outcome from its
+        // assignment.
         CheckpointEvent::Taken { .. } | CheckpointEvent::Failed { .. } => {}
         CheckpointEvent::Held { digest } => add_holder(state, checkpoint, node, digest),
         CheckpointEvent::Dropped => remove_holder(state, checkpoint, node),
     }
 }
 
-/// Marks a checkpoint `Ready`. Without `leave_running`, the same Raft log entry stops the task, so it never
-/// runs past the checkpointed state.
-fn complete(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, stats: CheckpointStats) {
+/// Marks a checkpoint `Ready`. Without `leave_running`, the same Raft log entry stops the task, so
+/// it never runs past the checkpointed state.
+fn complete(
+    state: &mut State,
+    checkpoint: Checkpoint,
+    file: &CheckpointFile,
+    stats: CheckpointStats,
+) {
     let name = checkpoint.name.clone();
     let task = checkpoint.subject.task.clone();
     let node = checkpoint.node.clone();
@@ -153,8 +166,8 @@ fn complete(state: &mut State, checkpoint: Checkpoint, file: &CheckpointFile, st
     }
 }
 
-/// Records that a node holds a checkpoint's file. The node doesn't count as a holder if the digest differs,
-/// or if the checkpoint isn't `Ready` and so has no digest.
+/// Records that a node holds a checkpoint's file. The node doesn't count as a holder if the digest
+/// differs, or if the checkpoint isn't `Ready` and so has no digest.
 fn add_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName, digest: &str) {
     if checkpoint.file.as_ref().is_none_or(|file| file.digest != digest) {
         remove_holder(state, checkpoint, node);
@@ -171,11 +184,16 @@ fn remove_holder(state: &mut State, mut checkpoint: Checkpoint, node: &NodeName)
     let nobody = checkpoint.holders.is_empty();
     state.put_checkpoint(checkpoint);
     if nobody {
-        state.warn(&name, "FileLost", format!("the last copy of the checkpoint file, on {node}, is gone"));
+        state.warn(
+            &name,
+            "FileLost",
+            format!("the last copy of the checkpoint file, on {node}, is gone"),
+        );
     }
 }
 
-/// Removes surplus nodes from the holders of each checkpoint file that has more copies than it needs.
+/// Removes surplus nodes from the holders of each checkpoint file that has more copies than it
+/// needs.
 pub(super) fn release(state: &mut State) -> OpResult {
     for (name, holders) in over_replicated(state) {
         if let Some(checkpoint) = state.checkpoint(&name).cloned() {
@@ -185,15 +203,16 @@ pub(super) fn release(state: &mut State) -> OpResult {
     Ok(Reply::Done)
 }
 
-/// Whether a node's report about a checkpoint only repeats what the replicated state already records.
+/// Whether a node's report about a checkpoint only repeats what the replicated state already
+/// records.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &CheckpointReport) -> bool {
     let CheckpointEvent::Held { digest } = &report.event else { return false };
     let checkpoint = state.checkpoint(&report.checkpoint).filter(|c| c.holders.contains(node));
     checkpoint.and_then(|c| c.file.as_ref()).is_some_and(|file| file.digest == *digest)
 }
 
-/// Given a node's complete list of checkpoint files, records that it no longer holds a copy of any other
-/// checkpoint.
+/// Given a node's complete list of checkpoint files, records that it no longer holds a copy of any
+/// other checkpoint.
 pub(super) fn forget_unreported(state: &mut State, node: &NodeName, reported: &[CheckpointReport]) {
     let gone: Vec<Checkpoint> = unreported(state, node, reported).cloned().collect();
     for checkpoint in gone {
@@ -201,8 +220,8 @@ pub(super) fn forget_unreported(state: &mut State, node: &NodeName, reported: &[
     }
 }
 
-/// The checkpoints whose files a node holds according to the replicated state, but that the node didn't
-/// report.
+/// The checkpoints whose files a node holds according to the replicated state, but that the node
+/// didn't report.
 pub(super) fn unreported<'a>(
     state: &'a State,
     node: &'a NodeName,
@@ -224,7 +243,8 @@ pub(super) fn forget_holder(state: &mut State, node: &Node) {
     forget_unreported(state, &node.name, &[]);
 }
 
-/// The only place where a checkpoint becomes `Failed`. Also prunes the workload's oldest failed checkpoints.
+/// The only place where a checkpoint becomes `Failed`. Also prunes the workload's oldest failed
+/// checkpoints.
 fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
     let name = checkpoint.name.clone();
     let workload = checkpoint.subject.task.workload.clone();
@@ -246,18 +266,19 @@ fn fail(state: &mut State, checkpoint: Checkpoint, failure: &str) {
 /// A workload's failed checkpoints, oldest first.
 fn failed(state: &State, workload: &WorkloadName) -> Vec<CheckpointName> {
     let failed = state.checkpoints().values();
-    let failed =
-        failed.filter(|c| c.phase == CheckpointPhase::Failed && c.subject.task.workload == *workload);
+    let failed = failed
+        .filter(|c| c.phase == CheckpointPhase::Failed && c.subject.task.workload == *workload);
     let mut failed: Vec<_> = failed.map(|c| (c.created_ms, c.name.clone())).collect();
     failed.sort_unstable();
     failed.into_iter().map(|(_, name)| name).collect()
 }
 
-/// The latest periodic checkpoint attempt for each task of a workload. The next attempt is scheduled relative
-/// to it.
+/// The latest periodic checkpoint attempt for each task of a workload. The next attempt is
+/// scheduled relative to it.
 fn last_attempts(state: &State, workload: &WorkloadName) -> BTreeSet<CheckpointName> {
     let made = state.checkpoints().values();
-    let made = made.filter(|c| c.reason == CheckpointOrigin::Policy && c.subject.task.workload == *workload);
+    let made = made
+        .filter(|c| c.reason == CheckpointOrigin::Policy && c.subject.task.workload == *workload);
     let mut last: BTreeMap<&TaskId, (u64, &CheckpointName)> = BTreeMap::new();
     for checkpoint in made {
         let this = (checkpoint.created_ms, &checkpoint.name);
@@ -275,8 +296,13 @@ pub(super) fn forget_failed(state: &mut State, workload: &WorkloadName) {
 }
 
 /// Fails all in-progress checkpoints that satisfy a condition.
-pub(super) fn fail_where(state: &mut State, failure: &str, condition: impl Fn(&Checkpoint) -> bool) {
-    let taking = state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking && condition(c));
+pub(super) fn fail_where(
+    state: &mut State,
+    failure: &str,
+    condition: impl Fn(&Checkpoint) -> bool,
+) {
+    let taking =
+        state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking && condition(c));
     for checkpoint in taking.cloned().collect::<Vec<_>>() {
         fail(state, checkpoint, failure);
     }
@@ -297,7 +323,8 @@ pub(super) fn time_out(state: &mut State, name: &CheckpointName, failure: &str) 
     Ok(Reply::Done)
 }
 
-/// Marks a checkpoint as deleted. Its file is kept as long as an incremental checkpoint depends on it.
+/// Marks a checkpoint as deleted. Its file is kept as long as an incremental checkpoint depends on
+/// it.
 pub(super) fn delete(state: &mut State, name: &CheckpointName) -> OpResult {
     let checkpoint = existing(state, name)?;
     let restored = state.tasks().values().find(|task| task.restore.as_ref() == Some(name));
@@ -313,7 +340,8 @@ pub(super) fn delete(state: &mut State, name: &CheckpointName) -> OpResult {
 
 /// Removes the records of deleted checkpoints, except those that a live checkpoint depends on.
 fn collect_garbage(state: &mut State) {
-    let wanted = state.checkpoints().values().filter(|c| !c.deleted && c.phase != CheckpointPhase::Failed);
+    let wanted =
+        state.checkpoints().values().filter(|c| !c.deleted && c.phase != CheckpointPhase::Failed);
     let mut bases = BTreeSet::new();
     for checkpoint in wanted {
         // Stop at the first base already seen: the rest of its chain has been seen too.
@@ -326,15 +354,19 @@ fn collect_garbage(state: &mut State) {
     }
 }
 
-/// Records a checkpoint file that was uploaded to a node. Its task and its secrets are those in the namespace of its
-/// new name, wherever it was taken.
+/// Records a checkpoint file that was uploaded to a node. Its task and its secrets are those in the
+/// namespace of its new name, wherever it was taken.
 pub(super) fn import(state: &mut State, imported: &ImportedCheckpoint) -> OpResult {
     let ImportedCheckpoint { node, name, subject, file, stats, needs } = imported;
     state.require_node(node)?;
     let name = check_name_unused(state, name)?;
-    let message = format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
+    let message =
+        format!("checkpoint of {} imported on {node}, {} bytes", subject.task, file.size_bytes);
     let subject = CheckpointSubject {
-        task: TaskId { workload: subject.task.workload.in_namespace(name.namespace()), ..subject.task },
+        task: TaskId {
+            workload: subject.task.workload.in_namespace(name.namespace()),
+            ..subject.task
+        },
         spec: subject.spec.clone().in_namespace(name.namespace()),
         base: None,
         ..*subject.clone()

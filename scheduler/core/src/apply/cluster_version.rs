@@ -1,5 +1,9 @@
-//! Changes the cluster version (the version of the rules that all schedulers follow), and the witness nodes
-//! that agents query before renewing their own leases while there is no Raft leader.
+//! Changes the cluster version (the version of the rules that all schedulers follow), and the
+//! witness nodes that agents query before renewing their own leases while there is no Raft leader.
+
+use std::collections::BTreeSet;
+
+use dray_model::ids::NodeName;
 
 use super::stale;
 use crate::outcome::OpResult;
@@ -7,11 +11,9 @@ use crate::outcome::Reply;
 use crate::state::State;
 use crate::version::ClusterVersion;
 use crate::witness::WitnessSets;
-use dray_model::ids::NodeName;
-use std::collections::BTreeSet;
 
-/// Raises the cluster version (the version of the rules that all schedulers follow) by one. The leader has
-/// already checked that all members support the new version.
+/// Raises the cluster version (the version of the rules that all schedulers follow) by one. The
+/// leader has already checked that all members support the new version.
 pub(super) fn raise(state: &mut State, to: ClusterVersion) -> OpResult {
     if to != state.cluster_version().next() {
         return Err(stale(format!("the next cluster version is {to}")));
@@ -39,8 +41,8 @@ pub(super) fn prune_witness_sets(state: &mut State, since: u64) -> OpResult {
     Ok(Reply::Done)
 }
 
-/// Makes the cluster's first node its only witness (a node that agents query while there is no Raft leader).
-/// This is safe because no node can know of another witness set.
+/// Makes the cluster's first node its only witness (a node that agents query while there is no Raft
+/// leader). This is safe because no node can know of another witness set.
 pub(super) fn init_witnesses(state: &mut State, node: &NodeName) {
     if state.witnesses().current().next().is_none() {
         let entry = state.applied();

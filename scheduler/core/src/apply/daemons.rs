@@ -1,17 +1,20 @@
-//! Daemon workloads run one task on every eligible node, including nodes that join later. Each eligible node
-//! is assigned one of the workload's slots (task ordinals).
+//! Daemon workloads run one task on every eligible node, including nodes that join later. Each
+//! eligible node is assigned one of the workload's slots (task ordinals).
 
-use crate::place::{check_affinity, check_selector, check_taints};
-use crate::state::{Claim, State};
+use std::collections::BTreeMap;
+
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::spec::WorkloadKind;
 use dray_model::{Node, Workload};
-use std::collections::BTreeMap;
 
-/// Recomputes the task ordinal (slot) of each eligible node for all daemon workloads. Call after nodes
-/// change.
+use crate::place::{check_affinity, check_selector, check_taints};
+use crate::state::{Claim, State};
+
+/// Recomputes the task ordinal (slot) of each eligible node for all daemon workloads. Call after
+/// nodes change.
 pub(super) fn reassign_slots(state: &mut State) {
-    let daemons: Vec<_> = state.claimants(&Claim::Daemon).map(|daemon| daemon.name.clone()).collect();
+    let daemons: Vec<_> =
+        state.claimants(&Claim::Daemon).map(|daemon| daemon.name.clone()).collect();
     for name in &daemons {
         reassign_slots_of(state, name);
     }
@@ -26,8 +29,8 @@ pub(super) fn reassign_slots_of(state: &mut State, name: &WorkloadName) {
     }
 }
 
-/// Maps each task ordinal (slot) of a daemon workload to its node. A node keeps its slot as long as it is
-/// eligible.
+/// Maps each task ordinal (slot) of a daemon workload to its node. A node keeps its slot as long as
+/// it is eligible.
 pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, NodeName> {
     if workload.spec.kind != WorkloadKind::Daemon {
         return BTreeMap::new();
@@ -43,7 +46,8 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
     let admits = |node: &&Node| fits(node) && check_taints(&template.tolerations, node).is_ok();
     let mut slots = workload.daemon_slots.clone();
     slots.retain(|_, name| state.node(name).is_some_and(fits));
-    // First the nodes that already have a task of the workload: they may have been ineligible for a while.
+    // First the nodes that already have a task of the workload: they may have been ineligible for a
+    // while.
     for find in [existing_slot, free_slot] {
         for node in state.nodes().values().filter(admits) {
             if !slots.values().any(|name| *name == node.name)
@@ -58,15 +62,26 @@ pub(super) fn assign_slots(state: &State, workload: &Workload) -> BTreeMap<u32, 
 
 type DaemonSlots = BTreeMap<u32, NodeName>;
 
-/// The ordinal (slot) of the daemon workload's task on this node, unless that ordinal has been reassigned to
-/// another node.
-fn existing_slot(state: &State, workload: &Workload, slots: &DaemonSlots, node: &NodeName) -> Option<u32> {
+/// The ordinal (slot) of the daemon workload's task on this node, unless that ordinal has been
+/// reassigned to another node.
+fn existing_slot(
+    state: &State,
+    workload: &Workload,
+    slots: &DaemonSlots,
+    node: &NodeName,
+) -> Option<u32> {
     let mut there = state.tasks_of(&workload.name).filter(|task| task.node.as_ref() == Some(node));
     there.find(|task| !slots.contains_key(&task.id.slot)).map(|task| task.id.slot)
 }
 
-/// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, are on this node.
-fn free_slot(state: &State, workload: &Workload, slots: &DaemonSlots, node: &NodeName) -> Option<u32> {
+/// The daemon workload's first unassigned task ordinal (slot) whose volumes, if any, are on this
+/// node.
+fn free_slot(
+    state: &State,
+    workload: &Workload,
+    slots: &DaemonSlots,
+    node: &NodeName,
+) -> Option<u32> {
     let suits = |slot: &u32| {
         let id = TaskId { workload: workload.name.clone(), slot: *slot };
         !slots.contains_key(slot) && state.volumes().of_slot(&id).all(|volume| volume.node == *node)

@@ -1,5 +1,8 @@
-//! Promotes a volume replica to primary, when the primary's node is lost or when a task's unused volumes must
-//! leave their node.
+//! Promotes a volume replica to primary, when the primary's node is lost or when a task's unused
+//! volumes must leave their node.
+
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
 
 use super::abort::abort_of_task;
 use super::stale;
@@ -10,11 +13,9 @@ use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::volume_replication::{FailoverBlocker, VolumeGroup, counterpart};
-use dray_model::ids::{NodeName, TaskId};
-use dray_model::{DesiredState, Migration, Node, TaskPhase, Volume, VolumeId, VolumeReplica};
 
-/// Fails a task's volumes over to their replicas automatically, because the node with the primary copies is
-/// lost.
+/// Fails a task's volumes over to their replicas automatically, because the node with the primary
+/// copies is lost.
 pub(super) fn fail_over(state: &mut State, task: &TaskId) -> OpResult {
     if !state.can_fail_over(task) {
         return Err(stale(format!("{task} can fail over to its volume replicas")));
@@ -25,9 +26,11 @@ pub(super) fn fail_over(state: &mut State, task: &TaskId) -> OpResult {
 /// Fails a task's volumes over to their replicas regardless of replication lag.
 pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     let refuse = |why: String| Refusal::NoFailover { task: task.clone(), why };
-    let group = VolumeGroup::of_slot(state, task).ok_or_else(|| refuse("the task has no volumes".into()))?;
-    let replica =
-        group.complete_replica().ok_or_else(|| refuse(FailoverBlocker::NoCompleteReplica.to_string()))?;
+    let group = VolumeGroup::of_slot(state, task)
+        .ok_or_else(|| refuse("the task has no volumes".into()))?;
+    let replica = group
+        .complete_replica()
+        .ok_or_else(|| refuse(FailoverBlocker::NoCompleteReplica.to_string()))?;
     if !state.is_ready(&replica.node) {
         return Err(refuse(FailoverBlocker::ReplicaLost(replica.node.clone()).to_string()));
     }
@@ -39,8 +42,8 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
     if primary.off {
         state.epoch_grants_mut().release(task);
     }
-    // If the node comes back before the task is rescheduled, the task must not resume there on the detached
-    // volumes.
+    // If the node comes back before the task is rescheduled, the task must not resume there on the
+    // detached volumes.
     if state.task(task).is_some_and(|task| task.node.is_some() && !state.has_exited(task)) {
         state.edit_task(task, |task| task.desired = DesiredState::Stop);
     }
@@ -52,45 +55,53 @@ pub(super) fn force(state: &mut State, task: &TaskId) -> OpResult {
 fn check_has_ended(state: &State, id: &TaskId, primary: &Node) -> Result<(), String> {
     let Some(task) = state.task(id).filter(|task| !state.is_vacant(task)) else { return Ok(()) };
     let name = &primary.name;
-    let fails = matches!(task.observed.phase, TaskPhase::Failed | TaskPhase::BackOff | TaskPhase::Exited);
+    let fails =
+        matches!(task.observed.phase, TaskPhase::Failed | TaskPhase::BackOff | TaskPhase::Exited);
     let has_ended = if primary.is_ready() { fails && !primary.silent } else { primary.off };
 
     if has_ended && !state.is_fenced(task) {
         Ok(())
     } else if primary.is_responsive() {
         Err(format!(
-            "the task is running on {name}; to move it with its data, run `clusterctl migrate {id:#}`"
+            "the task is running on {name}; to move it with its data, run `clusterctl migrate \
+             {id:#}`"
         ))
     } else {
         Err(format!(
-            "the task may still be running on {name}; if that machine is off, run `clusterctl node off {name}`"
+            "the task may still be running on {name}; if that machine is off, run `clusterctl \
+             node off {name}`"
         ))
     }
 }
 
-/// Detaches the volumes of a deleted node from their tasks. The volume records are kept in case the disk
-/// turns up again. The tasks fail over to volume replicas if there are any.
+/// Detaches the volumes of a deleted node from their tasks. The volume records are kept in case the
+/// disk turns up again. The tasks fail over to volume replicas if there are any.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     state.forget_discarded_volumes(node);
-    for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>() {
+    for volumes in VolumeGroup::on_node(state, node).map(|group| group.to_vec()).collect::<Vec<_>>()
+    {
         match volumes[0].id.is_detached() {
             true => put_without_replicas(state, volumes),
-            // The task may have kept writing, cut off from the cluster, until the machine was shut down.
+            // The task may have kept writing, cut off from the cluster, until the machine was shut
+            // down.
             false => recover_volumes(state, &volumes[0].id.task, state.clock_ms()),
         }
     }
-    let is_concerned =
-        |volume: &&Volume| volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node);
-    for mut volume in state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>() {
+    let is_concerned = |volume: &&Volume| {
+        volume.copy_on(node).is_some() || volume.destination.as_ref() == Some(node)
+    };
+    for mut volume in
+        state.volumes().records().values().filter(is_concerned).cloned().collect::<Vec<_>>()
+    {
         forget_copy(&mut volume, node);
         volume.destination.take_if(|destination| destination == node);
         state.put_volume(volume);
     }
 }
 
-/// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these are
-/// complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in case it comes
-/// back. `ended_ms` is the latest time at which the task may have written.
+/// Recovers a task's volumes after their node is lost: promotes their replicas to primary if these
+/// are complete, and otherwise recreates all the volumes empty. The lost node's volumes are kept in
+/// case it comes back. `ended_ms` is the latest time at which the task may have written.
 fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     // A migration may be writing to the replica.
     if let Some(task) = state.task(slot).cloned() {
@@ -109,7 +120,8 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
         let lag = humantime::format_duration(VolumeGroup::lag(&complete, ended_ms));
         format!("the last {lag} of writes are missing")
     };
-    let promoted: Vec<Volume> = volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
+    let promoted: Vec<Volume> =
+        volumes.iter().filter_map(|volume| promoted(volume, &complete)).collect();
     let without_promoted = |mut volume: Volume| {
         forget_copy(&mut volume, &complete.node);
         volume
@@ -117,7 +129,8 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     let kept = detach(state, volumes.into_iter().map(without_promoted).collect());
     for (volume, kept) in promoted.into_iter().zip(kept) {
         let message = format!(
-            "failed over to the replica on {}: {missing}; the data on {lost} is kept as volume {kept}",
+            "failed over to the replica on {}: {missing}; the data on {lost} is kept as volume \
+             {kept}",
             volume.node
         );
         state.warn(&volume.id, "FailedOver", message);
@@ -125,8 +138,8 @@ fn recover_volumes(state: &mut State, slot: &TaskId, ended_ms: u64) {
     }
 }
 
-/// Returns the volume's record after a failover: its replica that corresponds to `complete` becomes the
-/// primary, and it has no replicas.
+/// Returns the volume's record after a failover: its replica that corresponds to `complete` becomes
+/// the primary, and it has no replicas.
 fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
     let VolumeReplica { node, dir, .. } = counterpart(volume, complete)?.clone();
     let replica = None;
@@ -145,11 +158,12 @@ fn promoted(volume: &Volume, complete: &VolumeReplica) -> Option<Volume> {
     })
 }
 
-/// Completes moving a task's volumes to another node while no task uses them, by promoting their in-sync
-/// replicas there.
+/// Completes moving a task's volumes to another node while no task uses them, by promoting their
+/// in-sync replicas there.
 pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     let group = existing_group(state, id)?;
-    let is_there = group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
+    let is_there =
+        group.is_in_sync() && group.replica_node().is_some_and(|node| state.is_ready(node));
     if !is_there || !group.is_idle() || !group.must_leave() {
         return Err(stale(format!("volume {id} is ready to leave its node")));
     }
@@ -157,7 +171,8 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     for mut volume in group.to_vec() {
         let Some(VolumeReplica { node, dir, .. }) = volume.replica.take() else { continue };
         state.info(&volume.id, "Migrated", format!("from {} to {node}", volume.node));
-        let mut volume = if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
+        let mut volume =
+            if is_replicated { demote(state, volume, true) } else { abandon(state, volume) };
         volume.node = node;
         volume.dir = dir;
         volume.destination = None;
@@ -166,18 +181,22 @@ pub(super) fn promote(state: &mut State, id: &VolumeId) -> OpResult {
     Ok(Reply::Done)
 }
 
-/// Records that a task's volumes are now on the target node of a committed migration. If the target held
-/// their replicas, the source's copies become the replicas.
+/// Records that a task's volumes are now on the target node of a committed migration. If the target
+/// held their replicas, the source's copies become the replicas.
 pub(super) fn follow_task(state: &mut State, migration: &Migration) {
     let node = &migration.target;
     let volumes: Vec<Volume> = state.carried_volumes(&migration.task).cloned().collect();
-    let meets_replica = volumes.iter().flat_map(Volume::replicas).any(|replica| replica.node == *node);
+    let meets_replica =
+        volumes.iter().flat_map(Volume::replicas).any(|replica| replica.node == *node);
     for mut volume in volumes {
         let Some(dir) = volume.copy_on(node).cloned() else { continue };
         forget_copy(&mut volume, node);
 
-        let volume =
-            if meets_replica { demote(state, volume, false) } else { release_primary(state, volume) };
+        let volume = if meets_replica {
+            demote(state, volume, false)
+        } else {
+            release_primary(state, volume)
+        };
         state.put_volume(Volume { node: node.clone(), dir, ..volume });
     }
 }
@@ -209,8 +228,8 @@ fn release_primary(state: &mut State, mut volume: Volume) -> Volume {
     volume
 }
 
-/// Handles a user's request to move a volume, with the other volumes of its task, to another node. They must
-/// not be in use.
+/// Handles a user's request to move a volume, with the other volumes of its task, to another node.
+/// They must not be in use.
 pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> OpResult {
     let group = existing_group(state, id)?;
     let node = state.require_node(to)?;
@@ -219,22 +238,32 @@ pub(super) fn request_move(state: &mut State, id: &VolumeId, to: &NodeName) -> O
     if destination.is_some() {
         if !group.is_idle() && group.task().is_some_and(|task| task.desired == DesiredState::Run) {
             return refuse(format!(
-                "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task, or scale the workload to 0 first",
+                "is in use; run `clusterctl migrate {:#} --to {to}` to migrate it with its task, \
+                 or scale the workload to 0 first",
                 id.task
             ));
         }
         if !state.is_ready(&group.first().node) {
-            return Err(Refusal::VolumeNodeLost { id: id.clone(), node: group.first().node.clone() });
+            return Err(Refusal::VolumeNodeLost {
+                id: id.clone(),
+                node: group.first().node.clone(),
+            });
         }
         if !node.is_schedulable() || !group.fits(node) {
             return refuse(format!(
-                "can't be moved to {to}: the node is lost, cordoned or has insufficient disk capacity"
+                "can't be moved to {to}: the node is lost, cordoned or has insufficient disk \
+                 capacity"
             ));
         }
     }
     for volume in group.to_vec() {
-        let volume = if destination.is_some() { require_fresh_snapshot(state, volume) } else { volume };
-        state.put_volume(Volume { destination: destination.clone(), replication_error: None, ..volume });
+        let volume =
+            if destination.is_some() { require_fresh_snapshot(state, volume) } else { volume };
+        state.put_volume(Volume {
+            destination: destination.clone(),
+            replication_error: None,
+            ..volume
+        });
     }
     Ok(Reply::Done)
 }

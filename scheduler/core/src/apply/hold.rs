@@ -1,5 +1,9 @@
-//! Puts a cluster whose Raft log has lost entries on hold: all changes are refused until an operator resumes
-//! it. See [`crate::admission`].
+//! Puts a cluster whose Raft log has lost entries on hold: all changes are refused until an
+//! operator resumes it. See [`crate::admission`].
+
+use std::sync::Arc;
+
+use dray_model::{LogMismatch, LogPosition, NodeName};
 
 use super::abort::abort_where;
 use super::adoption::adopt;
@@ -8,12 +12,11 @@ use crate::command::Op;
 use crate::outcome::{Difference, OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{HeldNode, State};
-use dray_model::{LogMismatch, LogPosition, NodeName};
-use std::sync::Arc;
 
-/// Size of the id range of each Raft log generation; a new generation starts when the cluster resumes from an
-/// older log. Generation N allocates fencing epochs and migration ids from N times this value. The ids name
-/// directories on the nodes, so ids used by lost log entries must not be reused.
+/// Size of the id range of each Raft log generation; a new generation starts when the cluster
+/// resumes from an older log. Generation N allocates fencing epochs and migration ids from N times
+/// this value. The ids name directories on the nodes, so ids used by lost log entries must not be
+/// reused.
 const IDS_PER_GENERATION: u64 = 1_000_000;
 /// Maximum number of nodes that an error names.
 const NODES_NAMED_MAX: usize = 10;
@@ -21,8 +24,9 @@ const NODES_NAMED_MAX: usize = 10;
 const REPORTS_PER_NODE_MAX: u32 = 5;
 const REPORTED_VOLUMES_MAX: usize = 2_000;
 
-/// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users can still
-/// inspect tasks and export their data, and admins can revoke access that the old log has brought back.
+/// Refuses all changes while the cluster is on hold because its Raft log has lost entries. Users
+/// can still inspect tasks and export their data, and admins can revoke access that the old log has
+/// brought back.
 pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
     if matches!(op, Op::IfMatch { .. } | Op::Transaction { .. }) {
         return op.nested().iter().try_for_each(|step| check_allows(state, step));
@@ -39,11 +43,16 @@ pub(super) fn check_allows(state: &State, op: &Op) -> Result<(), Refusal> {
                 | Op::TakeSnapshot
                 | Op::Compare { .. }
         );
-    if is_harmless || state.identity().hold().is_none() { Ok(()) } else { Err(Refusal::ClusterOnHold) }
+    if is_harmless || state.identity().hold().is_none() {
+        Ok(())
+    } else {
+        Err(Refusal::ClusterOnHold)
+    }
 }
 
 pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> OpResult {
-    let Err(mismatch @ LogMismatch::Behind { .. }) = state.identity().check_contains(Some(&seen)) else {
+    let Err(mismatch @ LogMismatch::Behind { .. }) = state.identity().check_contains(Some(&seen))
+    else {
         return Err(stale(format!("{node} is ahead of the log")));
     };
     let now_ms = state.clock_ms();
@@ -53,16 +62,20 @@ pub(super) fn start(state: &mut State, node: &NodeName, seen: LogPosition) -> Op
     Ok(Reply::Done)
 }
 
-/// Returns the command that records a node's report to a cluster on hold, if the report is new and acceptable.
+/// Returns the command that records a node's report to a cluster on hold, if the report is new and
+/// acceptable.
 pub fn plan_record_held_node(state: &State, node: &NodeName, report: HeldNode) -> Option<Op> {
     let hold = state.identity().hold()?;
     let position = report.assignment.position;
     let is_new = hold.reports.get(node).is_none_or(|known| known.assignment.position != position);
-    let mounted: usize = report.assignment.owned_and_incoming().map(|task| task.volumes.len()).sum();
-    let is_acceptable = position.is_none_or(|seen| Some(seen.cluster) == state.identity().cluster())
+    let mounted: usize =
+        report.assignment.owned_and_incoming().map(|task| task.volumes.len()).sum();
+    let is_acceptable = position
+        .is_none_or(|seen| Some(seen.cluster) == state.identity().cluster())
         && hold.report_counts.get(node).is_none_or(|count| *count < REPORTS_PER_NODE_MAX)
         && mounted.max(report.volumes.len()) <= REPORTED_VOLUMES_MAX;
-    (is_new && is_acceptable).then(|| Op::RecordHeldNode { node: node.clone(), report: report.into() })
+    (is_new && is_acceptable)
+        .then(|| Op::RecordHeldNode { node: node.clone(), report: report.into() })
 }
 
 pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> OpResult {
@@ -84,14 +97,19 @@ pub(super) fn record(state: &mut State, node: &NodeName, report: &HeldNode) -> O
     Ok(Reply::Done)
 }
 
-pub(super) fn resume(state: &mut State, ignore_missing_nodes: bool, expected: Option<u64>) -> OpResult {
+pub(super) fn resume(
+    state: &mut State,
+    ignore_missing_nodes: bool,
+    expected: Option<u64>,
+) -> OpResult {
     let etag = state.identity().hold().ok_or(Refusal::ClusterNotOnHold)?.etag;
     if expected.is_some_and(|expected| expected != etag) {
         return Err(Refusal::ReportsChanged);
     }
     let missing_nodes = state.missing_nodes();
     if !missing_nodes.is_empty() && !ignore_missing_nodes {
-        let named: Vec<&str> = missing_nodes.iter().map(NodeName::as_str).take(NODES_NAMED_MAX).collect();
+        let named: Vec<&str> =
+            missing_nodes.iter().map(NodeName::as_str).take(NODES_NAMED_MAX).collect();
         let more = if named.len() < missing_nodes.len() { " and others" } else { "" };
         return Err(Refusal::NodesMissing { nodes: named.join(", ") + more });
     }
@@ -118,10 +136,11 @@ pub(super) fn resume(state: &mut State, ignore_missing_nodes: bool, expected: Op
 
 #[cfg(test)]
 mod tests {
+    use dray_model::{ClusterId, Epoch, Volume, VolumeDir, VolumeReplica};
+
     use super::*;
     use crate::state::ClusterIdentity;
     use crate::testing::{cluster, run};
-    use dray_model::{ClusterId, Epoch, Volume, VolumeDir, VolumeReplica};
 
     #[test]
     fn resume_preserves_possibly_current_replicas() {
@@ -148,11 +167,17 @@ mod tests {
         assert_eq!(run(&mut state, Op::Cordon { node: two.clone() }), Err(Refusal::ClusterOnHold));
         run(&mut state, resume.clone()).unwrap();
         assert!(crate::assignment(&state, &two).volumes.is_empty());
-        assert_eq!(state.epoch_grants().next(&"db-0".parse().unwrap()), Epoch(5 * IDS_PER_GENERATION + 1));
+        assert_eq!(
+            state.epoch_grants().next(&"db-0".parse().unwrap()),
+            Epoch(5 * IDS_PER_GENERATION + 1)
+        );
         assert_eq!(run(&mut state, resume), Err(Refusal::ClusterNotOnHold));
 
-        run(&mut state, Op::StartReplication { id: "db-0/data".parse().unwrap(), node: two.clone() })
-            .unwrap();
+        run(
+            &mut state,
+            Op::StartReplication { id: "db-0/data".parse().unwrap(), node: two.clone() },
+        )
+        .unwrap();
         let replicas = crate::assignment(&state, &two).volumes;
         assert!(
             replicas.len() == 1 && !replicas.contains_key(&dir.for_replica(state.applied())),

@@ -1,13 +1,14 @@
 //! Imports and deletes container images, and tracks which nodes hold them.
 
+use dray_model::assignment::ImageReport;
+use dray_model::ids::NodeName;
+use dray_model::image::{self, Image};
+
 use crate::command::ImportedImage;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::assignment::ImageReport;
-use dray_model::ids::NodeName;
-use dray_model::image::{self, Image};
 
 /// Records a container image imported on `node`, and points `reference` at its digest.
 pub(super) fn import(state: &mut State, imported: &ImportedImage) -> OpResult {
@@ -69,10 +70,13 @@ pub(super) fn apply_report(state: &mut State, node: &NodeName, report: &ImageRep
     }
 }
 
-/// Whether a node's report about a container image only repeats what the replicated state already records.
+/// Whether a node's report about a container image only repeats what the replicated state already
+/// records.
 pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ImageReport) -> bool {
     let image = key(state, report).and_then(|key| state.images().get(&key));
-    image.is_some_and(|image| image.holders.contains(node) != report.removed && !lacks_size(image, report))
+    image.is_some_and(|image| {
+        image.holders.contains(node) != report.removed && !lacks_size(image, report)
+    })
 }
 
 fn lacks_size(image: &Image, report: &ImageReport) -> bool {
@@ -93,8 +97,10 @@ pub(super) fn forget_holder(state: &mut State, node: &NodeName) {
     }
 }
 
-/// The reference under which the replicated state stores a container image that a node reports. It is looked
-/// up by digest, because only a user's import can change the digest that a tag points to.
+/// The reference under which the replicated state stores a container image that a node reports. It
+/// is looked up by digest, because only a user's import can change the digest that a tag points to.
 pub(super) fn key(state: &State, report: &ImageReport) -> Option<String> {
-    state.image(&image::pinned(&report.reference, &report.digest)).map(|known| known.reference.clone())
+    state
+        .image(&image::pinned(&report.reference, &report.digest))
+        .map(|known| known.reference.clone())
 }

@@ -5,24 +5,28 @@
 //! cron: applied -> (due) run 2 ends -> (due) run 3 ends -> ...
 //! ```
 //!
-//! Each run is a separate revision. A task that has finished is not rescheduled within its run, even if its
-//! node is lost.
+//! Each run is a separate revision. A task that has finished is not rescheduled within its run,
+//! even if its node is lost.
+
+use dray_model::Workload;
+use dray_model::ids::{TaskId, WorkloadName};
+use dray_model::job::{JobRun, RUNS_KEPT};
+use dray_model::update::TaskFailure;
 
 use super::stale;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::Workload;
-use dray_model::ids::{TaskId, WorkloadName};
-use dray_model::job::{JobRun, RUNS_KEPT};
-use dray_model::update::TaskFailure;
 
-/// Stores a job and starts a run of its newest revision. A run that is still active is marked as failed.
+/// Stores a job and starts a run of its newest revision. A run that is still active is marked as
+/// failed.
 pub(super) fn put_run(state: &mut State, mut workload: Workload) {
     let started_ms = state.clock_ms();
     let first = TaskId { workload: workload.name.clone(), slot: 0 };
-    if let Some(last) = workload.runs.values_mut().next_back().filter(|last| last.ended_ms.is_none()) {
+    if let Some(last) =
+        workload.runs.values_mut().next_back().filter(|last| last.ended_ms.is_none())
+    {
         let reason = "replaced by a new run before it finished".into();
         last.ended_ms = Some(started_ms);
         last.failure = Some(TaskFailure { task: first, reason, last_logs: String::new() });
@@ -55,7 +59,8 @@ pub(super) fn skip_run(state: &mut State, name: &WorkloadName, due_ms: u64, why:
 /// Returns the cron workload if its run at `due_ms` hasn't been started or skipped yet.
 fn due(state: &State, name: &WorkloadName, due_ms: u64) -> Result<Workload, Refusal> {
     let workload = state.require_workload(name)?.clone();
-    let is_due = workload.spec.cron.is_some() && !workload.deleting && workload.scheduled_ms < due_ms;
+    let is_due =
+        workload.spec.cron.is_some() && !workload.deleting && workload.scheduled_ms < due_ms;
     if is_due { Ok(workload) } else { Err(stale(format!("a run of {name} is due"))) }
 }
 

@@ -1,17 +1,20 @@
 //! Starts and advances a rolling maintenance. [`crate::maintenance`] decides when.
 
+use std::collections::BTreeSet;
+
+use dray_model::ids::NodeName;
+use dray_model::maintenance::{Maintenance, MaintenancePhase, MaintenanceSpec, MaintenanceStep};
+use dray_model::node::PlannedOutage;
+
 use super::{nodes, stale};
 use crate::command::MaintenanceChange;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::ids::NodeName;
-use dray_model::maintenance::{Maintenance, MaintenancePhase, MaintenanceSpec, MaintenanceStep};
-use dray_model::node::PlannedOutage;
-use std::collections::BTreeSet;
 
 pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult {
-    let open = state.open_maintenance().cloned().ok_or_else(|| refusal("no maintenance is in progress"));
+    let open =
+        state.open_maintenance().cloned().ok_or_else(|| refusal("no maintenance is in progress"));
     let running = |attempt: u64| {
         let current = open
             .clone()
@@ -22,7 +25,9 @@ pub(super) fn change(state: &mut State, change: &MaintenanceChange) -> OpResult 
     let now_ms = state.clock_ms();
     let next = match change {
         MaintenanceChange::Start { .. } if open.is_ok() => {
-            return Err(refusal("another maintenance is in progress; see `clusterctl cluster maintenance`"));
+            return Err(refusal(
+                "another maintenance is in progress; see `clusterctl cluster maintenance`",
+            ));
         }
         MaintenanceChange::Start { spec, nodes } => start(state, spec, nodes)?,
         MaintenanceChange::Pause => pause(state, open?, "paused by a user"),
@@ -46,7 +51,11 @@ pub(super) fn pause_after_hold(state: &mut State) {
     }
 }
 
-fn start(state: &mut State, spec: &MaintenanceSpec, nodes: &[NodeName]) -> Result<Maintenance, Refusal> {
+fn start(
+    state: &mut State,
+    spec: &MaintenanceSpec,
+    nodes: &[NodeName],
+) -> Result<Maintenance, Refusal> {
     for node in nodes.iter() {
         state.require_node(node).map(drop)?;
     }
@@ -80,7 +89,8 @@ fn pause(state: &mut State, open: Maintenance, why: &str) -> Maintenance {
     Maintenance { phase: MaintenancePhase::Paused, message: why.into(), ..open }
 }
 
-/// After a pause, a command that has begun isn't run again. After a failure it is, and so is a drain.
+/// After a pause, a command that has begun isn't run again. After a failure it is, and so is a
+/// drain.
 fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> {
     if open.phase == MaintenancePhase::Running {
         return Ok(open);
@@ -105,17 +115,20 @@ fn resume(state: &mut State, open: Maintenance) -> Result<Maintenance, Refusal> 
     Ok(if has_failed || starts_over { resumed } else { Maintenance { attempt, ..resumed } })
 }
 
-/// A node that has only been drained is schedulable again. One that may have been changed waits for its operator.
+/// A node that has only been drained is schedulable again. One that may have been changed waits for
+/// its operator.
 fn cancel(state: &mut State, open: Maintenance) -> Maintenance {
-    let is_untouched = matches!(open.step, MaintenanceStep::Draining | MaintenanceStep::Connections);
+    let is_untouched =
+        matches!(open.step, MaintenanceStep::Draining | MaintenanceStep::Connections);
     end_outage(state, &open);
     if is_untouched {
         release(state, &open);
     }
     state.info(&object(), "MaintenanceCanceled", format!("nodes left: {}", open.pending.len()));
     let stays = open.current().filter(|node| state.node(node).is_some_and(|node| node.cordoned));
-    let message = stays
-        .map(|node| format!("{node} is still cordoned; run `clusterctl uncordon {node}` when it is healthy"));
+    let message = stays.map(|node| {
+        format!("{node} is still cordoned; run `clusterctl uncordon {node}` when it is healthy")
+    });
     Maintenance { phase: MaintenancePhase::Canceled, message: message.unwrap_or_default(), ..open }
 }
 
@@ -127,7 +140,11 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
         running.pending.remove(&name);
         if running.pending.is_empty() {
             running.phase = MaintenancePhase::Completed;
-            state.info(&object(), "MaintenanceCompleted", format!("nodes: {}", running.nodes.len()));
+            state.info(
+                &object(),
+                "MaintenanceCompleted",
+                format!("nodes: {}", running.nodes.len()),
+            );
         }
         return Ok(begin(state, running, MaintenanceStep::Waiting));
     };
@@ -157,19 +174,28 @@ fn advance(state: &mut State, mut running: Maintenance) -> Result<Maintenance, R
 fn begin(state: &State, maintenance: Maintenance, step: MaintenanceStep) -> Maintenance {
     let since_ms = state.clock_ms();
     let attempt = state.applied();
-    Maintenance { step, since_ms, attempt, message: String::new(), message_ms: since_ms, ..maintenance }
+    Maintenance {
+        step,
+        since_ms,
+        attempt,
+        message: String::new(),
+        message_ms: since_ms,
+        ..maintenance
+    }
 }
 
 fn release(state: &mut State, maintenance: &Maintenance) {
     end_outage(state, maintenance);
     let is_open = |name: &&NodeName| state.node(name).is_some_and(|node| !node.deleting);
-    if let Some(node) = maintenance.current().filter(is_open).filter(|_| !maintenance.was_cordoned) {
+    if let Some(node) = maintenance.current().filter(is_open).filter(|_| !maintenance.was_cordoned)
+    {
         let _exists = nodes::uncordon(state, node);
     }
 }
 
 fn fail(state: &mut State, running: Maintenance, why: &str) -> Maintenance {
-    let down = running.drained.iter().find(|id| state.task(id).is_some_and(|task| state.is_waiting(task)));
+    let down =
+        running.drained.iter().find(|id| state.task(id).is_some_and(|task| state.is_waiting(task)));
     let message = match down {
         Some(task) => format!("{why}; {task} is still stopped"),
         None => why.into(),

@@ -9,7 +9,9 @@ pub(super) fn change(state: &mut State, change: &MembershipChange) -> OpResult {
     let members = state.members().with(change).map_err(Refusal::Membership)?;
     if members != *state.members() {
         let (reason, message) = match change {
-            MembershipChange::Add { address, .. } => ("Added", format!("joined as a learner at {address}")),
+            MembershipChange::Add { address, .. } => {
+                ("Added", format!("joined as a learner at {address}"))
+            }
             MembershipChange::Promote { .. } => ("Promoted", "has caught up, and votes".into()),
             MembershipChange::SetAddress { address, .. } => {
                 ("AddressChanged", format!("is now at {address}"))

@@ -1,14 +1,15 @@
 //! Advances migrations as their nodes report milestones, commits them, and finishes committed ones.
 
-use super::abort::abort_undecided;
-use crate::migration_group;
-use crate::state::{MigrationResult, State};
 use dray_model::assignment::MigrationReport;
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::{Milestone, Side};
 use dray_model::spec::NodeLossPolicy;
 use dray_model::task::TaskStatus;
 use dray_model::{Migration, MigrationPhase, Task, TaskPhase};
+
+use super::abort::abort_undecided;
+use crate::migration_group;
+use crate::state::{MigrationResult, State};
 
 pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationReport) {
     let Some(mut migration) = state.migration(report.migration).cloned() else { return };
@@ -26,16 +27,21 @@ pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationRep
     match (report.side, &report.milestone) {
         (Side::Target, Milestone::Prepared) => advance(state, migration, MigrationPhase::Prepared),
         (Side::Source, Milestone::PreCopy) => advance(state, migration, MigrationPhase::PreCopy),
-        (Side::Source, Milestone::Converged) => advance(state, migration, MigrationPhase::Converged),
+        (Side::Source, Milestone::Converged) => {
+            advance(state, migration, MigrationPhase::Converged)
+        }
         (Side::Source, Milestone::Frozen) => mark_frozen(state, migration),
         (Side::Target, Milestone::Restored) => {
-            // The source's report may still be on its way, and a group that waits for other members needs its deadline.
+            // The source's report may still be on its way, and a group that waits for other members
+            // needs its deadline.
             if migration.phase < MigrationPhase::Frozen {
                 mark_frozen(state, migration);
             }
             mark_restored(state, report.migration);
         }
-        (Side::Target, Milestone::Resumed) => finish_target(state, &migration, MigrationPhase::Resumed),
+        (Side::Target, Milestone::Resumed) => {
+            finish_target(state, &migration, MigrationPhase::Resumed)
+        }
         (Side::Target, Milestone::Filled) => finish_postcopy(state, &migration),
         (Side::Source, Milestone::Cleaned) => mark_source_cleaned(state, migration),
         (Side::Source | Side::Target, Milestone::Failed { failure }) => {
@@ -56,8 +62,8 @@ pub(super) fn progress(state: &mut State, node: &NodeName, report: &MigrationRep
     }
 }
 
-/// Prefixes a migration's error message with the node where the failure happened. An agent that forwards the
-/// other node's error has already added that prefix.
+/// Prefixes a migration's error message with the node where the failure happened. An agent that
+/// forwards the other node's error has already added that prefix.
 fn with_node_prefix(migration: &Migration, reporter: &NodeName, failure: &str) -> String {
     let mut sides = [&migration.source, &migration.target].into_iter();
     let named = sides.find_map(|node| Some((node, failure.strip_prefix(&format!("{node}: "))?)));
@@ -68,7 +74,8 @@ fn with_node_prefix(migration: &Migration, reporter: &NodeName, failure: &str) -
     }
 }
 
-/// Advances a migration's phase. No event is emitted, because the migration records the time of each phase.
+/// Advances a migration's phase. No event is emitted, because the migration records the time of
+/// each phase.
 fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
     // The report that ends this phase has the freeze time.
     let was_committed = migration.phase == MigrationPhase::Committed;
@@ -80,24 +87,26 @@ fn advance(state: &mut State, mut migration: Migration, to: MigrationPhase) {
     }
 }
 
-/// Marks a migration `Frozen`, and resets the deadline of every migration in its group to the time allowed
-/// for the freeze.
+/// Marks a migration `Frozen`, and resets the deadline of every migration in its group to the time
+/// allowed for the freeze.
 fn mark_frozen(state: &mut State, migration: Migration) {
     let id = migration.id;
     advance(state, migration, MigrationPhase::Frozen);
     let frozen = state.migration(id).is_some_and(|m| m.phase == MigrationPhase::Frozen);
     let members = migration_group::members_of(state, id).filter(|_| frozen).unwrap_or_default();
-    let longest_ms = members.iter().map(|m| m.params.freeze_timeout_ms(m.forced)).max().unwrap_or_default();
+    let longest_ms =
+        members.iter().map(|m| m.params.freeze_timeout_ms(m.forced)).max().unwrap_or_default();
     // A group is frozen together, so the lowest limit that a user has set applies to all members.
-    let limit_ms = members.iter().filter_map(|m| m.params.max_downtime_ms).min().unwrap_or(longest_ms);
+    let limit_ms =
+        members.iter().filter_map(|m| m.params.max_downtime_ms).min().unwrap_or(longest_ms);
     let deadline_ms = Some(state.clock_ms().saturating_add(limit_ms));
     for member in members {
         state.put_migration(Migration { deadline_ms, ..member });
     }
 }
 
-/// Marks a migration `Restored` and commits it, which gives the task to the target node. A migration group
-/// commits when its last member is restored.
+/// Marks a migration `Restored` and commits it, which gives the task to the target node. A
+/// migration group commits when its last member is restored.
 fn mark_restored(state: &mut State, id: MigrationId) {
     let Some(mut migration) = state.migration(id).cloned() else { return };
     if !migration.advance(MigrationPhase::Restored, state.clock_ms()) {
@@ -113,14 +122,17 @@ fn mark_restored(state: &mut State, id: MigrationId) {
 }
 
 fn may_commit(state: &State, migration: &Migration) -> bool {
-    let fenced = |task: &Task| task.migration == Some(migration.id) && task.epoch == migration.epoch;
+    let fenced =
+        |task: &Task| task.migration == Some(migration.id) && task.epoch == migration.epoch;
     migration.phase == MigrationPhase::Restored
         && state.task(&migration.task).is_some_and(fenced)
-        && state.carried_volumes(&migration.task).all(|volume| volume.copy_on(&migration.target).is_some())
+        && state
+            .carried_volumes(&migration.task)
+            .all(|volume| volume.copy_on(&migration.target).is_some())
 }
 
-/// Commits a migration: transfers ownership of the task to the target node. From this Raft log entry on, the
-/// source must never thaw its frozen copy of the task.
+/// Commits a migration: transfers ownership of the task to the target node. From this Raft log
+/// entry on, the source must never thaw its frozen copy of the task.
 fn commit(state: &mut State, mut migration: Migration) {
     let Some(task) = state.task(&migration.task).cloned() else { return };
     if !migration.advance(MigrationPhase::Committed, state.clock_ms()) {
@@ -130,21 +142,32 @@ fn commit(state: &mut State, mut migration: Migration) {
     let id = migration.id;
     let target = migration.target.clone();
     cancel_target_work(state, &task.id);
-    let policy = state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
+    let policy =
+        state.workload(&task.id.workload).map_or(NodeLossPolicy::Wait, |w| w.spec.node_loss());
     super::failover::follow_task(state, &migration);
     let lease_ms = state.workload(&task.id.workload).map_or(0, |workload| workload.spec.lease_ms());
     state.epoch_grants_mut().assign(&task.id, epoch, policy, lease_ms);
-    let message = format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
+    let message =
+        format!("from {} to {target}, epoch {epoch}; {id}: {}", migration.source, migration.reason);
     state.info(&task.id, "Migrated", message);
     // Write the migration first: that frees the reservation that the task then takes.
     state.put_migration(migration);
     let observed = running(&task, state.clock_ms());
-    state.put_task(Task { node: Some(target), epoch, observed, restore: None, nominated_node: None, ..task });
+    state.put_task(Task {
+        node: Some(target),
+        epoch,
+        observed,
+        restore: None,
+        nominated_node: None,
+        ..task
+    });
 }
 
-/// The status of a task after migration: running, with its restart count, last exit and readiness preserved.
+/// The status of a task after migration: running, with its restart count, last exit and readiness
+/// preserved.
 fn running(task: &Task, now_ms: u64) -> TaskStatus {
-    let since_ms = if task.observed.phase == TaskPhase::Running { task.observed.since_ms } else { now_ms };
+    let since_ms =
+        if task.observed.phase == TaskPhase::Running { task.observed.since_ms } else { now_ms };
     let message = if task.observed.unready { task.observed.message.clone() } else { String::new() };
     TaskStatus { phase: TaskPhase::Running, since_ms, message, ..task.observed.clone() }
 }
@@ -156,8 +179,8 @@ fn finish_postcopy(state: &mut State, migration: &Migration) {
     }
 }
 
-/// Records the target node's last step in a migration, and finishes the migration if the source node has
-/// already cleaned up.
+/// Records the target node's last step in a migration, and finishes the migration if the source
+/// node has already cleaned up.
 fn finish_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
     advance(state, migration.clone(), to);
     release_task(state, migration);
@@ -168,7 +191,8 @@ fn finish_target(state: &mut State, migration: &Migration, to: MigrationPhase) {
 
 /// Unlinks a migration from its task once the task has resumed on the target.
 fn release_task(state: &mut State, migration: &Migration) {
-    let is_linked = state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
+    let is_linked =
+        state.task(&migration.task).is_some_and(|task| task.migration == Some(migration.id));
     let over = state.migration(migration.id).is_some_and(|m| m.phase >= MigrationPhase::Resumed);
     if is_linked && over {
         state.edit_task(&migration.task, |task| {
@@ -178,9 +202,9 @@ fn release_task(state: &mut State, migration: &Migration) {
     }
 }
 
-/// Records that a migration's source node has cleaned up. If the target isn't done yet, the migration
-/// finishes with the target's report, which carries its statistics. If the target no longer owns the task, no
-/// report will come and the migration finishes now.
+/// Records that a migration's source node has cleaned up. If the target isn't done yet, the
+/// migration finishes with the target's report, which carries its statistics. If the target no
+/// longer owns the task, no report will come and the migration finishes now.
 fn mark_source_cleaned(state: &mut State, migration: Migration) {
     let epoch = migration.epoch.next();
     let is_owner = state.task(&migration.task).is_some_and(|task| task.epoch == epoch);
@@ -201,8 +225,8 @@ fn mark_source_cleaned(state: &mut State, migration: Migration) {
     }
 }
 
-/// Completes a deleted node's part, as source or target, in all committed migrations. The node will send no
-/// more reports.
+/// Completes a deleted node's part, as source or target, in all committed migrations. The node will
+/// send no more reports.
 pub(super) fn forget_node(state: &mut State, node: &NodeName) {
     let open = state.migrations().values().filter(|m| !m.phase.is_final() && !m.is_undecided());
     for migration in open.cloned().collect::<Vec<_>>() {
@@ -222,18 +246,22 @@ fn finish(state: &mut State, id: MigrationId) {
     }
 }
 
-/// Stops waiting for the target nodes of a task's committed migrations, because the task gets a new owner or has none. A
-/// source node that was waiting for the target's report then continues to clean up.
+/// Stops waiting for the target nodes of a task's committed migrations, because the task gets a new
+/// owner or has none. A source node that was waiting for the target's report then continues to
+/// clean up.
 pub(super) fn cancel_target_work(state: &mut State, task: &TaskId) {
-    finish_where(state, |state, migration| migration.task == *task && state.is_cleaned(migration.id));
+    finish_where(state, |state, migration| {
+        migration.task == *task && state.is_cleaned(migration.id)
+    });
     let open = state.migrations().values().filter(|m| m.task == *task && waits_for_target(m));
     for migration in open.cloned().collect::<Vec<_>>() {
         finish_target(state, &migration, MigrationPhase::Filled);
     }
 }
 
-/// Stops waiting for the targets that no longer run their task. The source can't take the task back before it has
-/// cleaned up, and it may be the only node that can: it often has the volumes' replica.
+/// Stops waiting for the targets that no longer run their task. The source can't take the task back
+/// before it has cleaned up, and it may be the only node that can: it often has the volumes'
+/// replica.
 pub(super) fn cancel_work_of_vacant_tasks(state: &mut State) {
     let waiting = state.migrations().values().filter(|migration| waits_for_target(migration));
     let vacant: Vec<TaskId> = waiting
@@ -251,8 +279,8 @@ fn waits_for_target(migration: &Migration) -> bool {
     migration.phase == MigrationPhase::Committed || migration.is_postcopy_pending()
 }
 
-/// Finishes the committed migrations of a task that is being removed. Nodes delete any leftovers because
-/// their assignments no longer list them.
+/// Finishes the committed migrations of a task that is being removed. Nodes delete any leftovers
+/// because their assignments no longer list them.
 pub(super) fn finish_all(state: &mut State, task: &TaskId) {
     finish_where(state, |_, migration| migration.task == *task && !migration.is_undecided());
 }

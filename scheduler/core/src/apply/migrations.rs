@@ -1,5 +1,12 @@
 //! Requests, starts, forces and aborts migrations.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
+use dray_model::migration::{MigrationStats, PhaseTime};
+use dray_model::spec::MigrationOverrides;
+use dray_model::{Migration, MigrationPhase};
+
 use super::abort::abort_undecided;
 use super::{stale, volume_bases};
 use crate::command::{PlannedMigration, RebalanceTrigger};
@@ -7,18 +14,14 @@ use crate::migration_group::{self, LimitScope, can_start, may_be_extended, may_b
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::{
-    ClusterSnapshot, FeasibleMigration, MigrationRequest, TargetSelection, check_migration, check_migrations,
+    ClusterSnapshot, FeasibleMigration, MigrationRequest, TargetSelection, check_migration,
+    check_migrations,
 };
 use crate::refusal::Refusal;
 use crate::state::{MigrationResult, State};
-use dray_model::ids::{GroupId, MigrationId, NodeName, TaskId};
-use dray_model::migration::{MigrationStats, PhaseTime};
-use dray_model::spec::MigrationOverrides;
-use dray_model::{Migration, MigrationPhase};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Creates a migration for each task: reserves capacity on the target nodes and marks the tasks as migrating.
-/// The migrations stay queued until the leader's planner starts them.
+/// Creates a migration for each task: reserves capacity on the target nodes and marks the tasks as
+/// migrating. The migrations stay queued until the leader's planner starts them.
 pub(super) fn create(
     state: &mut State,
     tasks: &BTreeSet<TaskId>,
@@ -31,7 +34,9 @@ pub(super) fn create(
     }
     let mut group = None;
     let mut ids = Vec::new();
-    for (task, feasible) in check_migrations(ClusterSnapshot::new(state), tasks, overrides, selection)? {
+    for (task, feasible) in
+        check_migrations(ClusterSnapshot::new(state), tasks, overrides, selection)?
+    {
         let id = state.next_migration();
         if tasks.len() > 1 {
             // The group takes its first member's id, which makes it unique.
@@ -44,7 +49,11 @@ pub(super) fn create(
 }
 
 /// Requests the migrations of a load balancing plan, skipping those that are no longer possible.
-pub(super) fn rebalance(state: &mut State, plan: &[PlannedMigration], trigger: RebalanceTrigger) -> OpResult {
+pub(super) fn rebalance(
+    state: &mut State,
+    plan: &[PlannedMigration],
+    trigger: RebalanceTrigger,
+) -> OpResult {
     let is_automatic = trigger == RebalanceTrigger::Automatic;
     if is_automatic && !state.balancer().mode.migrates() {
         return Err(stale("the balancer is on".into()));
@@ -73,7 +82,8 @@ fn request(
 ) -> Result<(), Refusal> {
     let epoch = state.require_task(task)?.epoch;
     let message = format!("{task} from {} to {}: {reason}", feasible.source, feasible.target);
-    let reason = state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
+    let reason =
+        state.user().map_or_else(|| reason.to_owned(), |user| format!("{reason} ({user})"));
     state.epoch_grants_mut().reserve(task, epoch.next());
     let migration = Migration {
         id,
@@ -131,7 +141,8 @@ pub(super) fn reserve(
     Ok(Reply::Done)
 }
 
-/// Restarts the timeout of a migration that makes progress, and of those in its group that wait for it.
+/// Restarts the timeout of a migration that makes progress, and of those in its group that wait for
+/// it.
 pub(super) fn extend(state: &mut State, id: MigrationId, progress_bytes: u64) -> OpResult {
     if !state.migration(id).is_some_and(|migration| may_be_extended(state, migration)) {
         return Err(stale(format!("{id} can be extended")));
@@ -149,8 +160,8 @@ pub(super) fn extend(state: &mut State, id: MigrationId, progress_bytes: u64) ->
     Ok(Reply::Done)
 }
 
-/// Forces a migration: the source nodes freeze the tasks although pre-copy hasn't converged. The migration's
-/// deadline is reset to the time allowed for the freeze.
+/// Forces a migration: the source nodes freeze the tasks although pre-copy hasn't converged. The
+/// migration's deadline is reset to the time allowed for the freeze.
 pub(super) fn force(state: &mut State, id: MigrationId) -> OpResult {
     let members = migration_group::members_of(state, id).ok_or(Refusal::UnknownMigration { id })?;
     if !may_be_forced(state, &members) {

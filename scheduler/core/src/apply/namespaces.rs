@@ -1,13 +1,15 @@
 //! Keeps objects out of namespaces that are gone.
 
-use crate::command::Op;
-use crate::refusal::Refusal;
-use crate::state::State;
+use std::collections::BTreeSet;
+
 use dray_model::namespace;
 use dray_model::object::ObjectSpec;
 use dray_model::object::user::Role;
 use dray_model::secret::SecretKind;
-use std::collections::BTreeSet;
+
+use crate::command::Op;
+use crate::refusal::Refusal;
+use crate::state::State;
 
 /// Refuses an operation that adds something to a namespace that doesn't exist or is being deleted.
 pub(super) fn check_all_open(state: &State, op: &Op) -> Result<(), Refusal> {
@@ -23,7 +25,9 @@ pub(super) fn check_all_open(state: &State, op: &Op) -> Result<(), Refusal> {
 pub fn check_open(state: &State, name: &str) -> Result<(), Refusal> {
     match state.namespace(name) {
         None => Err(Refusal::UnknownNamespace { name: name.into() }),
-        Some(object) if object.deleting => Err(Refusal::NamespaceBeingDeleted { name: name.into() }),
+        Some(object) if object.deleting => {
+            Err(Refusal::NamespaceBeingDeleted { name: name.into() })
+        }
         Some(_) => Ok(()),
     }
 }
@@ -34,10 +38,15 @@ fn creates(op: &Op, name: &str) -> bool {
 }
 
 /// Returns the namespaces to which a user's operation may add objects, requests or roles.
-#[expect(clippy::wildcard_enum_match_arm, reason = "the other operations add nothing, or are the planner's")]
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other operations add nothing, or are the planner's"
+)]
 fn added_to(op: &Op) -> BTreeSet<&str> {
     match op {
-        Op::IfMatch { .. } | Op::Transaction { .. } => op.nested().iter().flat_map(added_to).collect(),
+        Op::IfMatch { .. } | Op::Transaction { .. } => {
+            op.nested().iter().flat_map(added_to).collect()
+        }
         Op::ApplyWorkload { name, .. }
         | Op::ScaleWorkload { name, .. }
         | Op::RestartWorkload { name }
@@ -46,11 +55,14 @@ fn added_to(op: &Op) -> BTreeSet<&str> {
             [namespace::of(&write.id.name)].into()
         }
         Op::PutObject(object) => {
-            let bound = object.spec.as_user().into_iter().flat_map(|user| user.namespaces(Role::Metrics));
+            let bound =
+                object.spec.as_user().into_iter().flat_map(|user| user.namespaces(Role::Metrics));
             bound.chain(object.namespace()).collect()
         }
         Op::AttachVolume { to, .. } => [to.task.namespace()].into(),
-        Op::ImportVolume { volumes, .. } => volumes.iter().map(|volume| volume.id.task.namespace()).collect(),
+        Op::ImportVolume { volumes, .. } => {
+            volumes.iter().map(|volume| volume.id.task.namespace()).collect()
+        }
         Op::CreateCheckpoint(request) => [request.task.namespace()].into(),
         Op::ImportCheckpoint(imported) => [imported.name.namespace()].into(),
         Op::RestoreCheckpoint { name, .. } => [name.namespace()].into(),
@@ -58,12 +70,14 @@ fn added_to(op: &Op) -> BTreeSet<&str> {
     }
 }
 
-/// Refuses a request whose `field` names something outside the namespace of the object that it is about.
+/// Refuses a request whose `field` names something outside the namespace of the object that it is
+/// about.
 pub(super) fn check_within(field: &str, name: &str, own: &str) -> Result<(), Refusal> {
     if namespace::of(name) == own {
         return Ok(());
     }
-    let problem =
-        format!("{name} is not in the namespace {own}; export and import copy data between namespaces");
+    let problem = format!(
+        "{name} is not in the namespace {own}; export and import copy data between namespaces"
+    );
     Err(Refusal::invalid(field, problem))
 }

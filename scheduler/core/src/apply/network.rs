@@ -1,27 +1,34 @@
 //! Published ports and the names in network policies.
 
-use crate::refusal::Refusal;
-use crate::state::{Claim, State};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::peer::Peer;
 use dray_model::spec::{Template, WorkloadSpec};
 
-/// Refuses `node` as a workload name, because in a network policy's `allowFrom` it means the nodes' host
-/// processes.
+use crate::refusal::Refusal;
+use crate::state::{Claim, State};
+
+/// Refuses `node` as a workload name, because in a network policy's `allowFrom` it means the nodes'
+/// host processes.
 pub(super) fn check_name(name: &WorkloadName) -> Result<(), Refusal> {
     if name.short() != Peer::NODES {
         return Ok(());
     }
-    let problem = format!("{name} is reserved for the cluster's nodes in `allowFrom`; choose another name");
+    let problem =
+        format!("{name} is reserved for the cluster's nodes in `allowFrom`; choose another name");
     Err(Refusal::invalid("metadata.name", problem))
 }
 
 /// Stops an old template from publishing the ports that other workloads have now.
-pub(super) fn unpublish_taken_ports(state: &mut State, name: &WorkloadName, template: &mut Template) {
+pub(super) fn unpublish_taken_ports(
+    state: &mut State,
+    name: &WorkloadName,
+    template: &mut Template,
+) {
     let mut taken = Vec::new();
     for port in template.containers.iter_mut().flat_map(|container| &mut container.ports) {
-        let is_taken =
-            |number: &mut u16| state.rival(&Claim::Port(port.protocol, *number), name.as_str()).is_some();
+        let is_taken = |number: &mut u16| {
+            state.rival(&Claim::Port(port.protocol, *number), name.as_str()).is_some()
+        };
         taken.extend(port.publish.take_if(is_taken));
     }
 
@@ -53,5 +60,6 @@ pub(super) fn unknown_peers_warning(
     let allowed = spec.allow_from.iter().flatten().filter_map(|peer| peer.workload(name));
     let unknown = allowed.filter(|allowed| allowed != name && !state.expects_workload(allowed));
     let unknown: Vec<String> = unknown.map(String::from).collect();
-    (!unknown.is_empty()).then(|| format!("allowFrom: workload {} does not exist yet", unknown.join(", ")))
+    (!unknown.is_empty())
+        .then(|| format!("allowFrom: workload {} does not exist yet", unknown.join(", ")))
 }

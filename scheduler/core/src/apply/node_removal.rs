@@ -1,16 +1,17 @@
 //! Permanent removal of nodes.
 //!
-//! Only a user can know that a machine won't come back. Until the node is deleted, its tasks may have to wait
-//! for it. It also still counts toward the cluster's size, and the leader declares a node lost only while it
-//! hears from half of all nodes.
+//! Only a user can know that a machine won't come back. Until the node is deleted, its tasks may
+//! have to wait for it. It also still counts toward the cluster's size, and the leader declares a
+//! node lost only while it hears from half of all nodes.
+
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::{Volume, VolumeId};
 
 use super::{checkpoints, daemons, failover, images, migration_progress, trust};
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::ids::{NodeName, TaskId};
-use dray_model::{Volume, VolumeId};
 
 /// Marks a node as permanently shut down. The planner removes it later.
 pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResult {
@@ -20,15 +21,17 @@ pub(super) fn delete(state: &mut State, name: &NodeName, force: bool) -> OpResul
     }
     // Tasks with volume replicas can fail over, so they lose nothing, unless they still run.
     let loses_something = |id: &TaskId| {
-        let counts = state.task(id).is_some_and(|task| !state.is_daemon_task(task) && !state.is_done(task));
+        let counts =
+            state.task(id).is_some_and(|task| !state.is_daemon_task(task) && !state.is_done(task));
         counts && !(node.off && state.can_fail_over_with_consent(id))
     };
     let tasks: Vec<TaskId> = owned_tasks(state, name).into_iter().filter(loses_something).collect();
     if !force && !tasks.is_empty() {
         return Err(Refusal::NodeHasTasks { node: name.clone(), tasks });
     }
-    let is_copied =
-        |volume: &Volume| !volume.id.is_detached() && state.can_fail_over_with_consent(&volume.id.task);
+    let is_copied = |volume: &Volume| {
+        !volume.id.is_detached() && state.can_fail_over_with_consent(&volume.id.task)
+    };
     let there = state.volumes().on_node(name).filter(|volume| !is_copied(volume));
     let volumes: Vec<VolumeId> = there.map(|volume| volume.id.clone()).collect();
     if !force && !volumes.is_empty() {
@@ -50,8 +53,8 @@ fn owned_tasks(state: &State, name: &NodeName) -> Vec<TaskId> {
     state.tasks_on(name).filter(|task| !state.is_vacant(task)).map(|task| task.id.clone()).collect()
 }
 
-/// Removes a node from the replicated state. Its tasks may be rescheduled; its container images, checkpoint
-/// files and volumes are forgotten.
+/// Removes a node from the replicated state. Its tasks may be rescheduled; its container images,
+/// checkpoint files and volumes are forgotten.
 pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     let node = state.require_node(name)?.clone();
     if !state.is_removable(&node) {
@@ -67,6 +70,10 @@ pub(super) fn remove(state: &mut State, name: &NodeName) -> OpResult {
     state.remove_node(&node);
     trust::mark_deleted(state, name);
     daemons::reassign_slots(state);
-    state.info(name, "Deleted", "node removed; a machine with the same name will register as a new node");
+    state.info(
+        name,
+        "Deleted",
+        "node removed; a machine with the same name will register as a new node",
+    );
     Ok(Reply::Done)
 }

@@ -1,5 +1,14 @@
 //! Node lifecycle: registration, loss, labels, taints, cordoning and draining.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::maintenance::Maintenance;
+use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
+use dray_model::node_probe::{NodeFault, NodeProbe, ProbeFailures};
+use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
+
 use super::abort::abort_where;
 use super::checkpoint_restore::restore_after_reboot;
 use super::checkpoints::fail_where;
@@ -11,16 +20,9 @@ use crate::outcome::{BlockedTask, OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use crate::volume_replication::VolumeGroup;
-use dray_model::ids::{NodeName, TaskId};
-use dray_model::maintenance::Maintenance;
-use dray_model::node::{DrainDeadline, LabelChanges, NodeInfo};
-use dray_model::node_probe::{NodeFault, NodeProbe, ProbeFailures};
-use dray_model::{Liveness, MigrationPhase, Node, Task, TaskPhase};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-/// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it was declared
-/// lost since its last session, some may have been reassigned.
+/// Registers a node agent's new session with the leader. The node keeps the tasks it owns; if it
+/// was declared lost since its last session, some may have been reassigned.
 pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> OpResult {
     let info = &state.trust().limit(name, info)?;
     check_addresses(state, name, info)?;
@@ -34,12 +36,13 @@ pub(super) fn register(state: &mut State, name: &NodeName, info: &NodeInfo) -> O
     Ok(Reply::Session { session })
 }
 
-/// Refuses a registering node whose new address belongs to another ready node. A lost node's address may be
-/// reused, so machines can swap addresses. A node may always keep its own addresses, so no other node can
-/// lock it out.
+/// Refuses a registering node whose new address belongs to another ready node. A lost node's
+/// address may be reused, so machines can swap addresses. A node may always keep its own addresses,
+/// so no other node can lock it out.
 fn check_addresses(state: &State, name: &NodeName, new: &NodeInfo) -> Result<(), Refusal> {
-    let shared =
-        |node: &Node| [node.info.underlay_ip == new.underlay_ip, node.info.peer_address == new.peer_address];
+    let shared = |node: &Node| {
+        [node.info.underlay_ip == new.underlay_ip, node.info.peer_address == new.peer_address]
+    };
     if state.node(name).is_some_and(|own| shared(own) == [true; 2]) {
         return Ok(());
     }
@@ -61,7 +64,9 @@ fn check_public_key(state: &State, name: &NodeName, new: &NodeInfo) -> Result<()
         return Ok(());
     }
     let owner = state.nodes().values().find(|node| has_it(node));
-    owner.map_or(Ok(()), |owner| Err(Refusal::invalid("public_key", format!("belongs to {}", owner.name))))
+    owner.map_or(Ok(()), |owner| {
+        Err(Refusal::invalid("public_key", format!("belongs to {}", owner.name)))
+    })
 }
 
 fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
@@ -108,7 +113,8 @@ fn reregister(state: &mut State, old: Node, info: &NodeInfo) {
 
 /// Counts a restart for each task that a reboot has ended, so that none stays ready.
 fn record_reboot(state: &mut State, node: &Node) {
-    let had_container = |task: &&Task| matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown);
+    let had_container =
+        |task: &&Task| matches!(task.observed.phase, TaskPhase::Running | TaskPhase::Unknown);
     let ended: Vec<TaskId> =
         state.tasks_on(&node.name).filter(had_container).map(|task| task.id.clone()).collect();
 
@@ -130,9 +136,10 @@ fn record_reboot(state: &mut State, node: &Node) {
     }
 
     // The machine may have a new disk.
-    let is_here = |group: &VolumeGroup<'_>| group.is_in_sync() && group.replica_node() == Some(&node.name);
-    let replicated =
-        VolumeGroup::all(state).filter(|group| is_here(group) && state.is_ready(&group.first().node));
+    let is_here =
+        |group: &VolumeGroup<'_>| group.is_in_sync() && group.replica_node() == Some(&node.name);
+    let replicated = VolumeGroup::all(state)
+        .filter(|group| is_here(group) && state.is_ready(&group.first().node));
     for volume in replicated.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
         state.put_volume(require_fresh_snapshot(state, volume));
     }
@@ -151,8 +158,9 @@ fn join(state: &mut State, name: &NodeName, info: &NodeInfo) -> Result<(), Refus
     Ok(())
 }
 
-/// Marks as stopped the tasks with volumes that still refer to a deleted node of the same name. Their volumes
-/// were abandoned with that node, so the new node must not resume them. Rescheduling gives them new volumes.
+/// Marks as stopped the tasks with volumes that still refer to a deleted node of the same name.
+/// Their volumes were abandoned with that node, so the new node must not resume them. Rescheduling
+/// gives them new volumes.
 fn stop_tasks_of_predecessor(state: &mut State, name: &NodeName) {
     let has_volumes = |task: &&Task| state.template_of(task).is_some_and(|t| t.has_volumes());
     let left = state.tasks_on(name).filter(has_volumes).filter(|task| !state.has_exited(task));
@@ -170,26 +178,33 @@ pub(super) fn check_session(state: &State, name: &NodeName, session: u64) -> Res
 
 /// Aborts the migrations and fails the checkpoints that can't continue without a node.
 ///
-/// If the *target* is gone, it can't request the commit, so the migration is aborted. If the *source* is gone
-/// before the target was prepared, nothing was sent, so the migration is aborted too. After that the source
-/// may already have sent everything, so the target decides by requesting the commit or reporting a failure.
-/// The freeze timeout bounds that wait.
+/// If the *target* is gone, it can't request the commit, so the migration is aborted. If the
+/// *source* is gone before the target was prepared, nothing was sent, so the migration is aborted
+/// too. After that the source may already have sent everything, so the target decides by requesting
+/// the commit or reporting a failure. The freeze timeout bounds that wait.
 fn abort_of_node(state: &mut State, name: &NodeName, failure: &str) {
     fail_where(state, &format!("{name} {failure}"), |checkpoint| checkpoint.node == *name);
-    abort_where(state, crate::state::MigrationResult::NodeLost, &format!("{name} {failure}"), |m| {
-        m.target == *name || (m.source == *name && m.phase < MigrationPhase::Prepared)
-    });
+    abort_where(
+        state,
+        crate::state::MigrationResult::NodeLost,
+        &format!("{name} {failure}"),
+        |m| m.target == *name || (m.source == *name && m.phase < MigrationPhase::Prepared),
+    );
     let now_ms = state.clock_ms();
-    let sending = state.migrations().values().filter(|m| m.source == *name && m.phase.is_transfer());
+    let sending =
+        state.migrations().values().filter(|m| m.source == *name && m.phase.is_transfer());
     for mut migration in sending.cloned().collect::<Vec<_>>() {
-        let deadline_ms = now_ms.saturating_add(migration.params.freeze_timeout_ms(migration.forced));
-        migration.deadline_ms = Some(migration.deadline_ms.map_or(deadline_ms, |ms| ms.min(deadline_ms)));
+        let deadline_ms =
+            now_ms.saturating_add(migration.params.freeze_timeout_ms(migration.forced));
+        migration.deadline_ms =
+            Some(migration.deadline_ms.map_or(deadline_ms, |ms| ms.min(deadline_ms)));
         state.put_migration(migration);
     }
 }
 
-/// Marks a node as lost after its agent stopped sending heartbeats. The agent's session number makes this a
-/// compare-and-set: the command is refused if the node has registered again since it was proposed.
+/// Marks a node as lost after its agent stopped sending heartbeats. The agent's session number
+/// makes this a compare-and-set: the command is refused if the node has registered again since it
+/// was proposed.
 pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpResult {
     check_session(state, name, session)?;
     let now_ms = state.clock_ms();
@@ -206,7 +221,12 @@ pub(super) fn mark_lost(state: &mut State, name: &NodeName, session: u64) -> OpR
     Ok(Reply::Done)
 }
 
-pub(super) fn expire_leases(state: &mut State, name: &NodeName, session: u64, lease_ms: u64) -> OpResult {
+pub(super) fn expire_leases(
+    state: &mut State,
+    name: &NodeName,
+    session: u64,
+    lease_ms: u64,
+) -> OpResult {
     if state.require_node(name)?.is_ready() || state.session(name).unwrap_or_default() != session {
         return Err(Refusal::Stale { what: format!("{name} is lost") });
     }
@@ -218,7 +238,8 @@ pub(super) fn expire_leases(state: &mut State, name: &NodeName, session: u64, le
 /// Accepts an operator's word that a machine is off, unless its agent says otherwise.
 pub(super) fn mark_off(state: &mut State, name: &NodeName) -> OpResult {
     if state.require_node(name)?.is_responsive() {
-        let problem = format!("{name} has just sent heartbeats; to empty it, run `clusterctl drain {name}`");
+        let problem =
+            format!("{name} has just sent heartbeats; to empty it, run `clusterctl drain {name}`");
         return Err(Refusal::invalid("name", problem));
     }
 
@@ -228,7 +249,11 @@ pub(super) fn mark_off(state: &mut State, name: &NodeName) -> OpResult {
 
 pub(super) fn set_off(state: &mut State, name: &NodeName) {
     state.edit_node(name, |node| node.off = true);
-    state.warn(name, "Off", "declared off: its tasks may restart elsewhere without waiting for their leases");
+    state.warn(
+        name,
+        "Off",
+        "declared off: its tasks may restart elsewhere without waiting for their leases",
+    );
 }
 
 /// Sets the phase of a lost node's tasks to `Unknown`, except for tasks that had already stopped.
@@ -253,7 +278,8 @@ pub(super) fn record_warnings(
 ) -> OpResult {
     check_session(state, name, session)?;
     for AgentWarning { reason, message, task } in warnings {
-        let is_own = |id: &&TaskId| state.task(id).is_some_and(|task| task.node.as_ref() == Some(name));
+        let is_own =
+            |id: &&TaskId| state.task(id).is_some_and(|task| task.node.as_ref() == Some(name));
         match (task, task.as_ref().filter(is_own)) {
             (_, Some(own)) => state.warn(own, reason, message),
             (Some(other), None) => state.warn(name, reason, format!("{other}: {message}")),
@@ -263,7 +289,12 @@ pub(super) fn record_warnings(
     Ok(Reply::Done)
 }
 
-pub(super) fn record_silence(state: &mut State, name: &NodeName, session: u64, silent: bool) -> OpResult {
+pub(super) fn record_silence(
+    state: &mut State,
+    name: &NodeName,
+    session: u64,
+    silent: bool,
+) -> OpResult {
     check_session(state, name, session)?;
     set_silent(state, name, silent);
     Ok(Reply::Done)
@@ -310,7 +341,11 @@ pub(super) fn taint(
     let taints = &(&node.taints - remove) | add;
     if taints != node.taints {
         let all = taints.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
-        state.info(name, "Tainted", format!("taints: {}", if all.is_empty() { "none" } else { &all }));
+        state.info(
+            name,
+            "Tainted",
+            format!("taints: {}", if all.is_empty() { "none" } else { &all }),
+        );
         state.put_node(Node { taints, ..node });
         daemons::reassign_slots(state);
     }
@@ -322,8 +357,10 @@ fn keep_cordoned(state: &mut State, name: &NodeName) {
     if let Some(open) = state.open_maintenance().filter(|open| open.current() == Some(name)) {
         state.set_maintenance(Maintenance { was_cordoned: true, ..open.clone() });
     }
-    if let Some(deadline) =
-        state.node(name).and_then(|node| node.drain_deadline).filter(|deadline| deadline.ends_at_boot)
+    if let Some(deadline) = state
+        .node(name)
+        .and_then(|node| node.drain_deadline)
+        .filter(|deadline| deadline.ends_at_boot)
     {
         state.edit_node(name, |node| {
             node.drain_deadline = Some(DrainDeadline { ends_at_boot: false, ..deadline })
@@ -356,8 +393,8 @@ pub(super) fn uncordon(state: &mut State, name: &NodeName) -> OpResult {
     Ok(Reply::Done)
 }
 
-/// Marks a node as draining, which makes the planner migrate its tasks. [`crate::place::plan_drain`] previews
-/// the result.
+/// Marks a node as draining, which makes the planner migrate its tasks.
+/// [`crate::place::plan_drain`] previews the result.
 pub(super) fn drain(state: &mut State, name: &NodeName) -> OpResult {
     keep_cordoned(state, name);
     start_draining(state, name)
@@ -372,7 +409,8 @@ fn start_draining(state: &mut State, name: &NodeName) -> OpResult {
             node.draining_since_ms = now_ms;
         });
         state.info(name, "Draining", "migrating tasks off the node");
-        let idle = VolumeGroup::on_node(state, name).filter(|group| group.is_idle() && group.has_replicas());
+        let idle = VolumeGroup::on_node(state, name)
+            .filter(|group| group.is_idle() && group.has_replicas());
         for volume in idle.flat_map(|group| group.to_vec()).collect::<Vec<_>>() {
             state.put_volume(require_fresh_snapshot(state, volume));
         }
@@ -393,7 +431,8 @@ pub(super) fn drain_within(
     let now_ms = state.clock_ms();
     let at_ms = now_ms.saturating_add(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
     // A node can't postpone a user's deadline.
-    let earlier = node.drain_deadline.map(|earlier| earlier.at_ms).filter(|ms| is_shutdown && *ms > now_ms);
+    let earlier =
+        node.drain_deadline.map(|earlier| earlier.at_ms).filter(|ms| is_shutdown && *ms > now_ms);
     let at_ms = earlier.map_or(at_ms, |earlier| earlier.min(at_ms));
 
     // A machine also asks for this when its maintenance reboots it.
@@ -409,7 +448,10 @@ pub(super) fn drain_within(
     state.info(
         name,
         "DrainDeadline",
-        format!("{why}: {} left", humantime::format_duration(Duration::from_secs(within.as_secs()))),
+        format!(
+            "{why}: {} left",
+            humantime::format_duration(Duration::from_secs(within.as_secs()))
+        ),
     );
     Ok(Reply::Done)
 }
@@ -431,7 +473,11 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
     }
     for probe in before.keys() {
         if !failures.contains_key(probe) && state.is_relevant(probe) {
-            state.info(name, &format!("{}Recovered", probe.condition()), format!("{probe} works again"));
+            state.info(
+                name,
+                &format!("{}Recovered", probe.condition()),
+                format!("{probe} works again"),
+            );
         }
     }
 
@@ -448,7 +494,8 @@ pub(super) fn record_faults(state: &mut State, name: &NodeName, failures: &Probe
 
 /// Has watchers look again at [`State::is_isolated`], which depends on all responsive nodes.
 fn announce_isolated(state: &mut State) {
-    let affected = state.nodes().values().filter(|node| node.faults.contains_key(&NodeProbe::Overlay));
+    let affected =
+        state.nodes().values().filter(|node| node.faults.contains_key(&NodeProbe::Overlay));
     for node in affected.map(|node| node.name.clone()).collect::<Vec<_>>() {
         state.announce_tasks_on(&node);
     }
@@ -464,14 +511,18 @@ pub(super) fn record_disk_pressure(state: &mut State, name: &NodeName, is_short:
         return state.info(name, "NoDiskPressure", "disk has enough free space again");
     }
     let message = format!(
-        "disk is nearly full: no new tasks are scheduled on the node, and writes to thin volumes may soon fail; \
-         free some space or run `clusterctl drain {name}`"
+        "disk is nearly full: no new tasks are scheduled on the node, and writes to thin volumes \
+         may soon fail; free some space or run `clusterctl drain {name}`"
     );
     state.warn(name, "DiskPressure", message);
 }
 
 /// Records the result of a drain: either the node is empty, or the `blocked` tasks can't leave it.
-pub(super) fn record_drain_result(state: &mut State, name: &NodeName, blocked: &[BlockedTask]) -> OpResult {
+pub(super) fn record_drain_result(
+    state: &mut State,
+    name: &NodeName,
+    blocked: &[BlockedTask],
+) -> OpResult {
     let node = state.require_node(name)?.clone();
     if !node.draining {
         return Err(Refusal::Stale { what: format!("{name} is being drained") });

@@ -1,19 +1,22 @@
 //! Stores and deletes declarative objects.
 
+use dray_model::event::EventLevel;
+use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject};
+use dray_model::secret::SecretId;
+
 use super::{namespace_deletion, users};
 use crate::command::StatusUpdate;
 use crate::floating_ips;
 use crate::outcome::{OpResult, Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::event::EventLevel;
-use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject};
-use dray_model::secret::SecretId;
 
 pub(super) fn put(state: &mut State, definition: &ObjectDefinition) -> OpResult {
     Refusal::check_violations(definition.violations())?;
-    if let Some(SecretId { name, .. }) = definition.secret().filter(|id| state.secret(id).is_none()) {
-        let problem = format!("secret {name} not found; create it with `clusterctl secret create {name}`");
+    if let Some(SecretId { name, .. }) = definition.secret().filter(|id| state.secret(id).is_none())
+    {
+        let problem =
+            format!("secret {name} not found; create it with `clusterctl secret create {name}`");
         return Err(Refusal::invalid("spec.secret", problem));
     }
     if let Some(pool) = definition.spec.as_ip_pool() {
@@ -48,9 +51,11 @@ fn check_change(
     new: Option<&ObjectDefinition>,
 ) -> Result<(), Refusal> {
     match old.spec.as_ip_pool() {
-        Some(pool) => {
-            floating_ips::check_keeps_addresses(state, pool, new.and_then(|new| new.spec.as_ip_pool()))
-        }
+        Some(pool) => floating_ips::check_keeps_addresses(
+            state,
+            pool,
+            new.and_then(|new| new.spec.as_ip_pool()),
+        ),
         None => users::check_admin_remains(state, old, new),
     }
 }
@@ -75,8 +80,11 @@ pub(super) fn record_status(state: &mut State, update: &StatusUpdate) -> OpResul
 }
 
 pub(super) fn delete(state: &mut State, key: &String) -> OpResult {
-    let object =
-        state.objects().get(key).cloned().ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
+    let object = state
+        .objects()
+        .get(key)
+        .cloned()
+        .ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
     if object.definition.spec.kind() == ObjectSpec::NAMESPACE {
         return namespace_deletion::delete(state, object);
     }

@@ -1,16 +1,17 @@
 //! Pauses and unpauses tasks.
 //!
-//! A pause never overlaps with a migration or a checkpoint, which freeze and thaw the task themselves:
-//! whichever comes second is refused. A pause ends automatically when the task stops or restarts
-//! ([`Task::keeps_pause_of`]).
+//! A pause never overlaps with a migration or a checkpoint, which freeze and thaw the task
+//! themselves: whichever comes second is refused. A pause ends automatically when the task stops or
+//! restarts ([`Task::keeps_pause_of`]).
+
+use dray_model::ids::TaskId;
+use dray_model::{Task, TaskPhase};
 
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::place::checkpointing::check_task;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::ids::TaskId;
-use dray_model::{Task, TaskPhase};
 
 pub(super) fn set(state: &mut State, id: &TaskId, paused: bool) -> OpResult {
     let task = state.require_task(id)?;

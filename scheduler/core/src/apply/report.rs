@@ -1,15 +1,16 @@
-//! Applies status reports from node agents. A task report is accepted only from the node that owns the task,
-//! and for the task's current fencing epoch; all others are stale and ignored.
+//! Applies status reports from node agents. A task report is accepted only from the node that owns
+//! the task, and for the task's current fencing epoch; all others are stale and ignored.
+
+use dray_model::assignment::TaskReport;
+use dray_model::ids::NodeName;
+use dray_model::task::TaskStatus;
+use dray_model::{DesiredState, Task, TaskPhase};
 
 use super::migration_progress::progress;
 use super::{checkpoints, images, nodes, volume_replicas, volumes};
 use crate::command::NodeReport;
 use crate::outcome::{OpResult, Reply};
 use crate::state::{State, has_stopped};
-use dray_model::assignment::TaskReport;
-use dray_model::ids::NodeName;
-use dray_model::task::TaskStatus;
-use dray_model::{DesiredState, Task, TaskPhase};
 
 pub(super) fn apply(state: &mut State, all: &NodeReport) -> OpResult {
     let node = &all.node;
@@ -43,7 +44,8 @@ pub(super) fn apply(state: &mut State, all: &NodeReport) -> OpResult {
 }
 
 fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
-    let Some(task) = state.task(&report.task).filter(|task| is_acceptable(task, node, report)) else {
+    let Some(task) = state.task(&report.task).filter(|task| is_acceptable(task, node, report))
+    else {
         return;
     };
     let old = &task.observed;
@@ -51,14 +53,17 @@ fn observe(state: &mut State, node: &NodeName, report: &TaskReport) {
     if *old == new {
         return;
     }
-    // A restore that a user requested since the task started applies to the next epoch, so keep it pending.
+    // A restore that a user requested since the task started applies to the next epoch, so keep it
+    // pending.
     let restored = new.phase == TaskPhase::Running && task.desired == DesiredState::Run;
     let restored = task.restore.clone().filter(|_| restored);
     let exited_last = new.containers.iter().filter_map(|one| Some((&one.name, one.last_exit?)));
     let exited_last = exited_last.max_by_key(|(_, exit)| exit.at_ms);
-    if let Some((name, exit)) = exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
+    if let Some((name, exit)) =
+        exited_last.filter(|_| old.phase == new.phase && old.restarts < new.restarts)
     {
-        let message = format!("restarting container {name} on {node}: it exited with code {}", exit.code);
+        let message =
+            format!("restarting container {name} on {node}: it exited with code {}", exit.code);
         state.warn(&report.task, "ContainerRestarted", message);
     } else if old.phase != new.phase || old.restarts != new.restarts {
         record_phase_event(state, node, report);
@@ -107,15 +112,15 @@ pub(super) fn is_redundant(state: &State, node: &NodeName, report: &TaskReport) 
     task.is_some_and(|task| task.observed == observed(task, report))
 }
 
-/// Whether a task status report comes from the node that owns the task, at its current fencing epoch, and has
-/// a valid phase.
+/// Whether a task status report comes from the node that owns the task, at its current fencing
+/// epoch, and has a valid phase.
 fn is_acceptable(task: &Task, node: &NodeName, report: &TaskReport) -> bool {
     let current = task.node.as_ref() == Some(node) && task.epoch == report.epoch;
     let possible = match report.phase {
         // `Stopped` releases ownership, so accept it only if a stop was requested.
         TaskPhase::Stopped => task.desired == DesiredState::Stop,
-        // A stop that is already in the log wins: the task will be rescheduled, so it must not count as
-        // completed.
+        // A stop that is already in the log wins: the task will be rescheduled, so it must not
+        // count as completed.
         TaskPhase::Exited => task.desired == DesiredState::Run,
         // Only the scheduler sets these phases.
         TaskPhase::Pending | TaskPhase::Unknown => false,

@@ -1,20 +1,34 @@
 //! Adds a revision to a workload's history and starts its rollout.
 
-use crate::state::State;
 use dray_model::ids::WorkloadName;
 use dray_model::update::{REVISIONS_KEPT, Revision, RevisionOrigin, Rollout, UpdateOrder};
 use dray_model::{Task, TaskPhase, Workload};
 
-/// Stores a new revision of a workload, after a template change or a restart, and starts its rollout.
-pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, origin: RevisionOrigin) {
+use crate::state::State;
+
+/// Stores a new revision of a workload, after a template change or a restart, and starts its
+/// rollout.
+pub(super) fn put_revision(
+    state: &mut State,
+    old: &Workload,
+    new: Workload,
+    origin: RevisionOrigin,
+) {
     let policy = new.spec.update;
-    let surge =
-        if policy.order == UpdateOrder::StartFirst { policy.parallelism.min(new.spec.replicas) } else { 0 };
+    let surge = if policy.order == UpdateOrder::StartFirst {
+        policy.parallelism.min(new.spec.replicas)
+    } else {
+        0
+    };
     let rollout = rollout(state, old, origin).filter(|_| new.wanted() > 0);
     let rollout = rollout.map(|rollout| Rollout { surge, ..rollout });
     let mut new = Workload { rollout, ..new };
     if new.revisions.is_empty() {
-        add_to_history(&mut new, old.revision, revision_of(old, RevisionOrigin::Apply, old.created_ms));
+        add_to_history(
+            &mut new,
+            old.revision,
+            revision_of(old, RevisionOrigin::Apply, old.created_ms),
+        );
     }
     let name = new.name.clone();
     let revision = new.revision;
@@ -26,14 +40,19 @@ pub(super) fn put_revision(state: &mut State, old: &Workload, new: Workload, ori
     }
 }
 
-/// The rolling update state for a new revision, or `None` if no task has been ready, so there is nothing to
-/// disrupt. The rollback target is the last revision that worked; a rollback has no rollback target itself.
+/// The rolling update state for a new revision, or `None` if no task has been ready, so there is
+/// nothing to disrupt. The rollback target is the last revision that worked; a rollback has no
+/// rollback target itself.
 fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Rollout> {
     let works = |task: &Task| task.revision == old.revision && task.observed.has_been_ready();
     let from = match (origin, old.rollout) {
         (RevisionOrigin::Rollback { .. }, _) => None,
-        (RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. }, Some(unfinished)) => {
-            let failed = old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
+        (
+            RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. },
+            Some(unfinished),
+        ) => {
+            let failed =
+                old.revisions.get(&old.revision).is_some_and(|known| known.failure.is_some());
             unfinished.from.or(Some(old.revision).filter(|_| !failed))
         }
         (RevisionOrigin::Apply | RevisionOrigin::Restart | RevisionOrigin::Undo { .. }, None) => {
@@ -47,12 +66,13 @@ fn rollout(state: &State, old: &Workload, origin: RevisionOrigin) -> Option<Roll
 fn revision_of(workload: &Workload, origin: RevisionOrigin, created_ms: u64) -> Revision {
     let image = workload.spec.template.container().image.clone();
     let sidecars = workload.spec.template.secondary_containers();
-    let secondary_images = sidecars.map(|other| (other.name.clone(), other.image.clone())).collect();
+    let secondary_images =
+        sidecars.map(|other| (other.name.clone(), other.image.clone())).collect();
     Revision { created_ms, origin, image, secondary_images, failure: None }
 }
 
-/// Adds a revision to the workload's history and prunes the oldest ones, except the revision that a failed
-/// update would roll back to.
+/// Adds a revision to the workload's history and prunes the oldest ones, except the revision that a
+/// failed update would roll back to.
 fn add_to_history(workload: &mut Workload, number: u64, revision: Revision) {
     let from = workload.rollout.and_then(|rollout| rollout.from);
     workload.revisions.insert(number, revision);
@@ -62,16 +82,19 @@ fn add_to_history(workload: &mut Workload, number: u64, revision: Revision) {
     }
 }
 
-/// Moves tasks whose template equals the new revision's to that revision instead of replacing them. A
-/// rollback thus keeps the tasks that the failed update didn't reach.
+/// Moves tasks whose template equals the new revision's to that revision instead of replacing them.
+/// A rollback thus keeps the tasks that the failed update didn't reach.
 fn adopt_matching_tasks(state: &mut State, name: &WorkloadName, revision: u64) {
     let Some(template) = state.template(name, revision).cloned() else { return };
-    let same = |of: u64| of != revision && state.template(name, of).is_some_and(|other| *other == template);
+    let same = |of: u64| {
+        of != revision && state.template(name, of).is_some_and(|other| *other == template)
+    };
     let Some(spec) = state.workload(name).map(|workload| &workload.spec) else { return };
     let keeps_address =
         |task: &Task| crate::floating_ips::choose(state, &task.id, spec) == Ok(task.floating_ip);
-    let kept =
-        state.tasks_of(name).filter(|task| can_be_kept(task) && same(task.revision) && keeps_address(task));
+    let kept = state
+        .tasks_of(name)
+        .filter(|task| can_be_kept(task) && same(task.revision) && keeps_address(task));
     for task in kept.map(|task| task.id.clone()).collect::<Vec<_>>() {
         state.edit_task(&task, |task| task.revision = revision);
     }
@@ -80,7 +103,9 @@ fn adopt_matching_tasks(state: &mut State, name: &WorkloadName, revision: u64) {
 /// Whether a task may be kept across a revision change. A failed task is replaced instead.
 fn can_be_kept(task: &Task) -> bool {
     match task.observed.phase {
-        TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Running | TaskPhase::Stopping => true,
+        TaskPhase::Pending | TaskPhase::Preparing | TaskPhase::Running | TaskPhase::Stopping => {
+            true
+        }
         TaskPhase::BackOff
         | TaskPhase::Exited
         | TaskPhase::Failed

@@ -1,11 +1,14 @@
-//! Checks how a workload's spec uses secrets: refuses broken references and warns about exposed values.
+//! Checks how a workload's spec uses secrets: refuses broken references and warns about exposed
+//! values.
 
-use crate::refusal::Refusal;
-use crate::state::State;
+use std::collections::BTreeSet;
+
 use dray_model::secret::{SealedValues, SecretId, SecretKind, SecretRef};
 use dray_model::spec::{EnvVar, Template, WorkloadSpec};
 use dray_model::validate::Violation;
-use std::collections::BTreeSet;
+
+use crate::refusal::Refusal;
+use crate::state::State;
 
 /// Refuses a template that references a secret or key that doesn't exist.
 pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Refusal> {
@@ -17,7 +20,9 @@ pub(super) fn check_sources(state: &State, template: &Template) -> Result<(), Re
         };
         for (i, variable) in container.env.iter().enumerate() {
             let Some(source) = &variable.source else { continue };
-            if let Err(problem) = values_of(state, source).and_then(|values| check_text(source, values)) {
+            if let Err(problem) =
+                values_of(state, source).and_then(|values| check_text(source, values))
+            {
                 refuse("env", i, source, problem);
             }
         }
@@ -40,14 +45,18 @@ fn exposures(spec: &WorkloadSpec) -> Vec<String> {
     let variables = spec.template.containers.iter().flat_map(|container| &container.env);
     let warn = |EnvVar { name, .. }: &EnvVar| {
         format!(
-            "{name} looks like a password and is stored in plain text; use `secret: NAME/KEY` to encrypt it (see `clusterctl secret --help`)"
+            "{name} looks like a password and is stored in plain text; use `secret: NAME/KEY` to \
+             encrypt it (see `clusterctl secret --help`)"
         )
     };
-    let mut found: Vec<String> = variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
-    if spec.checkpoint.is_some() && spec.template.sources().any(|source| source.id.kind == SecretKind::Secret)
+    let mut found: Vec<String> =
+        variables.filter(|variable| is_plain_password(variable)).map(warn).collect();
+    if spec.checkpoint.is_some()
+        && spec.template.sources().any(|source| source.id.kind == SecretKind::Secret)
     {
         found.push(
-            "checkpoints contain the secrets in the task's memory unencrypted, and are copied to other nodes"
+            "checkpoints contain the secrets in the task's memory unencrypted, and are copied to \
+             other nodes"
                 .into(),
         );
     }
@@ -64,7 +73,8 @@ fn is_plain_password(variable: &EnvVar) -> bool {
 
 fn values_of<'s>(state: &'s State, source: &SecretRef) -> Result<&'s SealedValues, String> {
     let id @ SecretId { kind, name } = &source.id;
-    let unknown = || format!("{kind} {name} not found; create it with `clusterctl {kind} create {name}`");
+    let unknown =
+        || format!("{kind} {name} not found; create it with `clusterctl {kind} create {name}`");
     let secret = state.secret(id).ok_or_else(unknown)?;
     let values = source.pin.and_then(|_| secret.version(source)).unwrap_or(&secret.values);
     let Some(missing) = source.key.as_ref().filter(|key| !values.contains_key(*key)) else {
@@ -77,7 +87,8 @@ fn values_of<'s>(state: &'s State, source: &SecretRef) -> Result<&'s SealedValue
 fn check_text(source: &SecretRef, values: &SealedValues) -> Result<(), String> {
     if source.select(values).any(|(_, value)| value.needs_file) {
         return Err(
-            "an environment variable must be text of at most 127 KiB; mount this value under `files` instead"
+            "an environment variable must be text of at most 127 KiB; mount this value under \
+             `files` instead"
                 .into(),
         );
     }

@@ -1,4 +1,13 @@
-//! Stores and deletes secrets, and propagates changed values to workloads. Values are already encrypted.
+//! Stores and deletes secrets, and propagates changed values to workloads. Values are already
+//! encrypted.
+
+use std::collections::BTreeSet;
+
+use dray_model::secret::{OnChange, PutMode, SealedValue, SealedValues, SecretId};
+use dray_model::spec::Template;
+use dray_model::update::RevisionOrigin;
+use dray_model::validate::{SECRET_BYTES_MAX, SECRET_KEYS_MAX};
+use dray_model::{Workload, WorkloadName};
 
 use super::revisions::put_revision;
 use super::workloads::updated;
@@ -7,12 +16,6 @@ use crate::outcome::OpResult;
 use crate::outcome::{Reply, WorkloadChange};
 use crate::refusal::Refusal;
 use crate::state::{Claim, State};
-use dray_model::secret::{OnChange, PutMode, SealedValue, SealedValues, SecretId};
-use dray_model::spec::Template;
-use dray_model::update::RevisionOrigin;
-use dray_model::validate::{SECRET_BYTES_MAX, SECRET_KEYS_MAX};
-use dray_model::{Workload, WorkloadName};
-use std::collections::BTreeSet;
 
 /// Maximum stored size of a secret, allowing for base64 encoding, keys, nonces and tags.
 const STORED_BYTES_MAX: usize = SECRET_BYTES_MAX * 3 / 2;
@@ -25,8 +28,8 @@ struct SecretChange<'a> {
 }
 
 impl SecretChange<'_> {
-    /// Returns the task template with its references to this secret pinned to the new values. Only references
-    /// whose `onChange` policy equals `which` are changed.
+    /// Returns the task template with its references to this secret pinned to the new values. Only
+    /// references whose `onChange` policy equals `which` are changed.
     fn repinned(&self, template: &Template, which: OnChange) -> Template {
         template.with_pins(|source, on_change| {
             let old = source.fingerprint(self.old);
@@ -75,9 +78,9 @@ pub(super) fn delete(state: &mut State, id: &SecretId) -> OpResult {
     Ok(Reply::Done)
 }
 
-/// Updates a just-applied workload to the current secret values if it is still pinned to older ones, which
-/// happens if the revision for a secret change was deferred or rolled back. Returns the reply to the whole
-/// apply request.
+/// Updates a just-applied workload to the current secret values if it is still pinned to older
+/// ones, which happens if the revision for a secret change was deferred or rolled back. Returns the
+/// reply to the whole apply request.
 pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply) -> Reply {
     let has_pins = |workload: &&Workload| {
         !workload.spec.kind.is_job() && workload.spec.template.sources().next().is_some()
@@ -88,13 +91,15 @@ pub(super) fn refresh_pins(state: &mut State, name: &WorkloadName, reply: Reply)
     let present = state.template(name, workload.revision);
     let template = present.map(|present| state.with_secrets_pinned(&present.without_pins()));
     match (template.and_then(|template| revise(state, &workload, template)), reply) {
-        (Some(_), Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. }) => updated(warnings),
+        (Some(_), Reply::Workload { change: WorkloadChange::Unchanged, warnings, .. }) => {
+            updated(warnings)
+        }
         (_, reply) => reply,
     }
 }
 
-/// Checks a secret's total size. The per-request limit is not enough, because keys can be added one request
-/// at a time.
+/// Checks a secret's total size. The per-request limit is not enough, because keys can be added one
+/// request at a time.
 fn check_size(values: &SealedValues) -> Result<(), Refusal> {
     if values.len() > SECRET_KEYS_MAX {
         return Err(Refusal::invalid(
@@ -103,7 +108,8 @@ fn check_size(values: &SealedValues) -> Result<(), Refusal> {
         ));
     }
 
-    if values.iter().map(|(key, value)| key.len() + value.ciphertext.len()).sum::<usize>() <= STORED_BYTES_MAX
+    if values.iter().map(|(key, value)| key.len() + value.ciphertext.len()).sum::<usize>()
+        <= STORED_BYTES_MAX
     {
         return Ok(());
     }
@@ -143,8 +149,8 @@ fn propagate_change(
     effects
 }
 
-/// Creates a new workload revision if `template` is pinned to other secret values than the current revision.
-/// Returns a message that describes the effect.
+/// Creates a new workload revision if `template` is pinned to other secret values than the current
+/// revision. Returns a message that describes the effect.
 fn revise(state: &mut State, old: &Workload, template: Template) -> Option<String> {
     let name = &old.name;
     if template == **state.template(name, old.revision)? {
@@ -158,6 +164,10 @@ fn revise(state: &mut State, old: &Workload, template: Template) -> Option<Strin
     let etag = state.applied().to_string();
     state.keep_template(name, revision, template.into());
     put_revision(state, old, Workload { revision, etag, ..old.clone() }, RevisionOrigin::Apply);
-    state.info(name, "Updated", format!("revision: {revision}, because a secret or config changed"));
+    state.info(
+        name,
+        "Updated",
+        format!("revision: {revision}, because a secret or config changed"),
+    );
     Some(format!("workload/{name} updated to revision {revision}"))
 }

@@ -1,5 +1,12 @@
 //! Applies the planner's commands to create, place, stop and remove tasks.
 
+use std::net::Ipv4Addr;
+
+use dray_model::devices::DeviceRange;
+use dray_model::ids::{CheckpointName, Epoch, NodeName, TaskId, WorkloadName};
+use dray_model::task::TaskStatus;
+use dray_model::{DesiredState, Task, TaskPhase};
+
 use super::abort::abort_of_task;
 use super::checkpoints::fail_of_task;
 use super::migration_progress::{cancel_target_work, finish_all};
@@ -9,11 +16,6 @@ use crate::outcome::{OpResult, Reply};
 use crate::place::{ClusterSnapshot, Constraints, Horizon, TaskRequirements};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::devices::DeviceRange;
-use dray_model::ids::{CheckpointName, Epoch, NodeName, TaskId, WorkloadName};
-use dray_model::task::TaskStatus;
-use dray_model::{DesiredState, Task, TaskPhase};
-use std::net::Ipv4Addr;
 
 pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpResult {
     let workload = state.require_workload(name)?;
@@ -29,7 +31,10 @@ pub(super) fn create(state: &mut State, name: &WorkloadName, slot: u32) -> OpRes
 
 /// Allocates an IP address for a task.
 pub(super) fn allocate_ip(state: &mut State) -> Result<Ipv4Addr, Refusal> {
-    state.addresses_mut().allocate().ok_or_else(|| Refusal::NoAddress { cidr: state.cidr().to_string() })
+    state
+        .addresses_mut()
+        .allocate()
+        .ok_or_else(|| Refusal::NoAddress { cidr: state.cidr().to_string() })
 }
 
 /// Stores a new, unscheduled task.
@@ -74,9 +79,12 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     let start = start_source(state, &task, workload);
     let needs = TaskRequirements::to_start(state, id, &workload.spec, &start);
     let floating_ip = needs.floating_ip.clone().unwrap_or_default();
-    let unfit = |blocker| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem: blocker };
+    let unfit =
+        |blocker| Refusal::TargetUnfit { task: id.clone(), node: node.clone(), problem: blocker };
     let snapshot = ClusterSnapshot::new(state);
-    Constraints::new(&snapshot, name, needs).check(&snapshot, target, Horizon::Now).map_err(unfit)?;
+    Constraints::new(&snapshot, name, needs)
+        .check(&snapshot, target, Horizon::Now)
+        .map_err(unfit)?;
 
     let restore = start.checkpoint().map(|checkpoint| checkpoint.name.clone());
     let instead = if let StartSource::ImageFallback { why } = start { Some(why) } else { None };
@@ -89,8 +97,11 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
     // Rescheduling after a node loss counts as a restart; after a requested stop it doesn't.
     let lost = task.node.clone().filter(|_| task.observed.phase == TaskPhase::Unknown);
     let restarts = if lost.is_some() { task.observed.restarts + 1 } else { 0 };
-    let preparing =
-        TaskStatus { phase: TaskPhase::Preparing, restarts, ..TaskStatus::pending(state.clock_ms(), "") };
+    let preparing = TaskStatus {
+        phase: TaskPhase::Preparing,
+        restarts,
+        ..TaskStatus::pending(state.clock_ms(), "")
+    };
     state.epoch_grants_mut().assign(id, epoch, policy, lease_ms);
     cancel_target_work(state, id);
     volumes::place(state, id, &template, (node, epoch), restore.is_some());
@@ -113,13 +124,17 @@ pub(super) fn place(state: &mut State, id: &TaskId, node: &NodeName) -> OpResult
         state.warn(id, "Rescheduled", format!("restarting the task because {lost} is lost"));
     }
     if let Some(why) = instead {
-        state.warn(id, "NotRestored", format!("starting from the image instead of a checkpoint: {why}"));
+        state.warn(
+            id,
+            "NotRestored",
+            format!("starting from the image instead of a checkpoint: {why}"),
+        );
     }
     Ok(Reply::Done)
 }
 
-/// Stops a task at the planner's request. Refused if the task has completed in the meantime: a stopped task
-/// is rescheduled, so it would run again.
+/// Stops a task at the planner's request. Refused if the task has completed in the meantime: a
+/// stopped task is rescheduled, so it would run again.
 pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> OpResult {
     if state.is_wanted(id) && state.is_done(state.require_task(id)?) {
         return Err(stale(format!("task {id} has not completed")));
@@ -127,8 +142,8 @@ pub(super) fn stop_planned(state: &mut State, id: &TaskId) -> OpResult {
     stop(state, id)
 }
 
-/// Requests that the task's node stop it. The same Raft log entry fails an in-progress checkpoint and aborts
-/// an uncommitted migration, so that its source and target see a single decision.
+/// Requests that the task's node stop it. The same Raft log entry fails an in-progress checkpoint
+/// and aborts an uncommitted migration, so that its source and target see a single decision.
 pub(super) fn stop(state: &mut State, id: &TaskId) -> OpResult {
     let task = state.require_task(id)?.clone();
     if task.desired == DesiredState::Stop {

@@ -1,19 +1,22 @@
 //! Applies several operations atomically.
 //!
-//! All steps share one Raft log index, so the workloads that a transaction writes get the same etag, and
-//! nobody can observe the state between two steps. Secrets must come before the workloads that use them.
+//! All steps share one Raft log index, so the workloads that a transaction writes get the same
+//! etag, and nobody can observe the state between two steps. Secrets must come before the workloads
+//! that use them.
+
+use std::collections::BTreeSet;
+
+use dray_model::WorkloadName;
+use dray_model::limits::{COMMAND_BYTES_MAX, stored_bytes};
 
 use super::apply_op;
 use crate::command::Op;
 use crate::outcome::{Change, OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::{Claim, State};
-use dray_model::WorkloadName;
-use dray_model::limits::{COMMAND_BYTES_MAX, stored_bytes};
-use std::collections::BTreeSet;
 
-/// Applies all steps, also those after a refused one, so that the user learns of all problems at once. `state` is
-/// admission's draft, which a refusal discards.
+/// Applies all steps, also those after a refused one, so that the user learns of all problems at
+/// once. `state` is admission's draft, which a refusal discards.
 pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
     state.set_upcoming(steps.iter().filter_map(Op::applied_workload).cloned().collect());
 
@@ -37,8 +40,8 @@ pub(super) fn apply(state: &mut State, steps: &[Op]) -> OpResult {
     }
 }
 
-/// A changed secret rewrites the workloads that use it. Without a limit on repeated rewrites, a transaction would
-/// take quadratic time.
+/// A changed secret rewrites the workloads that use it. Without a limit on repeated rewrites, a
+/// transaction would take quadratic time.
 #[derive(Default)]
 struct Rewrites {
     workloads: BTreeSet<WorkloadName>,
@@ -51,7 +54,8 @@ impl Rewrites {
             let Change::Secret(id) = change else { continue };
             for workload in state.claimants(&Claim::Secret(id.clone())) {
                 if !self.workloads.insert(workload.name.clone()) {
-                    self.repeated_bytes += stored_bytes(&state.tables().templates.get(&workload.name));
+                    self.repeated_bytes +=
+                        stored_bytes(&state.tables().templates.get(&workload.name));
                 }
             }
         }
@@ -62,10 +66,11 @@ impl Rewrites {
 
 #[cfg(test)]
 mod tests {
+    use dray_model::NodeName;
+
     use super::*;
     use crate::testing::{cluster, run};
     use crate::{Change, ClusterVersion, Command};
-    use dray_model::NodeName;
 
     fn node(number: u8) -> NodeName {
         format!("node-{number}").parse().unwrap()
@@ -85,7 +90,8 @@ mod tests {
         let before = state.clone();
         let index = state.applied();
         let refused = crate::apply(&mut state, index, &cordon(&[8, 1, 9]));
-        let refusals = [(0, 8), (2, 9)].map(|(at, number)| (at, Refusal::UnknownNode { node: node(number) }));
+        let refusals =
+            [(0, 8), (2, 9)].map(|(at, number)| (at, Refusal::UnknownNode { node: node(number) }));
         assert_eq!(refused.result, Err(Refusal::Transaction { refusals: refusals.into() }));
         assert!(refused.changes.is_empty() && refused.affected.is_empty() && state == before);
 
@@ -101,7 +107,10 @@ mod tests {
         run(&mut state, if_match(&given, Op::Cordon { node: node(1) })).unwrap();
         let current = state.etag(&Change::Node(node(1))).unwrap();
         let result = run(&mut state, if_match(&given, Op::Uncordon { node: node(1) }));
-        assert_eq!(result, Err(Refusal::EtagMismatch { object: "node/node-1".into(), given, current }));
+        assert_eq!(
+            result,
+            Err(Refusal::EtagMismatch { object: "node/node-1".into(), given, current })
+        );
         assert_eq!(state.etag(&Change::Node(node(2))), None);
     }
 

@@ -1,16 +1,17 @@
 //! Admits, approves and revokes machines, and rotates the cluster key. See [`crate::trust`].
 
+use dray_model::NodeName;
+use dray_model::secret::SealedValue;
+use imbl::OrdMap;
+
 use super::daemons;
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::trust::{
-    CERTIFICATE_LIFETIME_MAX_MS, Claims, Enrollment, JOIN_TOKENS_MAX, JoinToken, JoinTokenKind, Joined,
-    Rotation, TrustChange, TrustError,
+    CERTIFICATE_LIFETIME_MAX_MS, Claims, Enrollment, JOIN_TOKENS_MAX, JoinToken, JoinTokenKind,
+    Joined, Rotation, TrustChange, TrustError,
 };
-use dray_model::NodeName;
-use dray_model::secret::SealedValue;
-use imbl::OrdMap;
 
 pub(super) fn change(state: &mut State, change: &TrustChange) -> OpResult {
     match change {
@@ -52,7 +53,11 @@ fn create_token(state: &mut State, id: &str, token: &JoinToken) -> Result<(), Tr
 
 fn delete_token(state: &mut State, id: &str) -> Result<(), Refusal> {
     let key = format!("jointoken/{id}");
-    state.trust_mut().tokens.remove(id).ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
+    state
+        .trust_mut()
+        .tokens
+        .remove(id)
+        .ok_or_else(|| Refusal::UnknownObject { key: key.clone() })?;
     state.info(&key, "Deleted", "the token was revoked");
     Ok(())
 }
@@ -66,39 +71,52 @@ fn join(state: &mut State, id: &str, node: &NodeName, key: &str) -> Result<(), T
     let is_removed =
         |used: &Joined| used.scheduler_id.is_some_and(|id| state.members().removed().contains(&id));
     match (&token.used_by, &token.node) {
-        (Some(used), _) if has_key && used.node == *node && used.key == key && !is_removed(used) => {
+        (Some(used), _)
+            if has_key && used.node == *node && used.key == key && !is_removed(used) =>
+        {
             return Ok(());
         }
         (Some(used), _) => return Err(TrustError::TokenUsed { node: used.node.clone() }),
-        (None, Some(only)) if only != node => return Err(TrustError::OtherName { node: only.clone() }),
+        (None, Some(only)) if only != node => {
+            return Err(TrustError::OtherName { node: only.clone() });
+        }
         (None, _) if state.trust().is_enrolled(node, key) => {}
         (None, _) => enroll(state, &token, node, key)?,
     }
     state.info(node, "Joined", format!("joined with token {id}"));
     if token.kind != JoinTokenKind::Reusable {
-        let scheduler_id = (token.kind == JoinTokenKind::Scheduler).then(|| next_scheduler_id(state));
+        let scheduler_id =
+            (token.kind == JoinTokenKind::Scheduler).then(|| next_scheduler_id(state));
         token.used_by = Some(Joined { node: node.clone(), key: key.into(), scheduler_id });
         state.trust_mut().tokens.insert(id.into(), token);
     }
     Ok(())
 }
 
-/// Whoever takes a node's name gets its tasks and their secrets, so that takes a token for this name.
-fn enroll(state: &mut State, token: &JoinToken, node: &NodeName, key: &str) -> Result<(), TrustError> {
+/// Whoever takes a node's name gets its tasks and their secrets, so that takes a token for this
+/// name.
+fn enroll(
+    state: &mut State,
+    token: &JoinToken,
+    node: &NodeName,
+    key: &str,
+) -> Result<(), TrustError> {
     let other = state.trust().nodes.get(node).filter(|other| other.key != key);
     if other.is_some_and(|other| other.idle_since_ms.is_none()) && state.is_ready(node) {
         return Err(TrustError::NameInUse { node: node.clone() });
     }
     let is_repeated = other.is_none() && state.trust().nodes.contains_key(node);
-    let is_taken =
-        other.is_some_and(|other| other.claims.is_none()) || (state.node(node).is_some() && !is_repeated);
+    let is_taken = other.is_some_and(|other| other.claims.is_none())
+        || (state.node(node).is_some() && !is_repeated);
     if is_taken && token.node.is_none() {
         return Err(TrustError::NameKnown { node: node.clone() });
     }
     let labels = token.labels.clone();
     let idle_since_ms = Some(state.clock_ms());
     let new = Enrollment { key: key.into(), labels, machine: None, claims: None, idle_since_ms };
-    if let Some(old) = state.trust_mut().nodes.insert(node.clone(), new).filter(|old| old.key != key) {
+    if let Some(old) =
+        state.trust_mut().nodes.insert(node.clone(), new).filter(|old| old.key != key)
+    {
         revoke_key(state, node, old.key);
     }
     Ok(())
@@ -110,23 +128,36 @@ fn next_scheduler_id(state: &mut State) -> u64 {
     id
 }
 
-/// A key that hasn't joined was certified by somebody who has the cluster key, or has joined after the backup that
-/// the cluster was restored from. Its first claims are allowed.
+/// A key that hasn't joined was certified by somebody who has the cluster key, or has joined after
+/// the backup that the cluster was restored from. Its first claims are allowed.
 fn claim(state: &mut State, node: &NodeName, key: &str, claims: &Claims) -> Result<(), TrustError> {
     check_not_revoked(state, node, key)?;
     let old = state.trust().nodes.get(node).cloned();
     if old.as_ref().is_some_and(|old| old.key != key) {
-        state.warn(node, "KeyChanged", "node connected with a new key, which the cluster's CA has certified");
+        state.warn(
+            node,
+            "KeyChanged",
+            "node connected with a new key, which the cluster's CA has certified",
+        );
     }
     let old = old.filter(|old| old.key == key);
     let before = old.as_ref().and_then(Enrollment::unapproved);
     let (labels, machine) =
         old.map_or_else(|| (claims.labels.clone(), None), |old| (old.labels, old.machine));
     let machine = machine.or_else(|| Some(claims.machine.clone()));
-    let new =
-        Enrollment { key: key.into(), labels, machine, claims: Some(claims.clone()), idle_since_ms: None };
+    let new = Enrollment {
+        key: key.into(),
+        labels,
+        machine,
+        claims: Some(claims.clone()),
+        idle_since_ms: None,
+    };
     if let Some(claims) = new.unapproved().filter(|now| before.as_ref() != Some(now)) {
-        state.warn(node, "NotApproved", TrustError::NotApproved { node: node.clone(), claims }.to_string());
+        state.warn(
+            node,
+            "NotApproved",
+            TrustError::NotApproved { node: node.clone(), claims }.to_string(),
+        );
     }
     state.trust_mut().nodes.insert(node.clone(), new);
     Ok(())
@@ -147,7 +178,10 @@ fn approve(state: &mut State, name: &NodeName, claims: Option<&Claims>) -> Resul
     }
     let Some((claims, text)) = claims.zip(old.unapproved()) else { return Ok(()) };
     let Claims { labels, machine } = claims.clone();
-    state.trust_mut().nodes.insert(name.clone(), Enrollment { labels, machine: Some(machine), ..old });
+    state
+        .trust_mut()
+        .nodes
+        .insert(name.clone(), Enrollment { labels, machine: Some(machine), ..old });
     if let Some(mut node) = state.node(name).cloned() {
         claims.clone().write_to(&mut node.info);
         node.relabel();

@@ -1,27 +1,30 @@
-//! Records volumes that exist on a node but not in the Raft log, because the log was restored from an old
-//! backup or the node comes from another cluster.
+//! Records volumes that exist on a node but not in the Raft log, because the log was restored from
+//! an old backup or the node comes from another cluster.
 //!
-//! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user attaches it.
+//! They are recorded as detached volumes, such as `db-0/data.1`. No task uses one until a user
+//! attaches it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, UNIX_EPOCH};
+
+use dray_model::volume::StoredVolume;
+use dray_model::{NodeName, Volume, VolumeDir};
 
 use super::volumes::free_number;
 use crate::command::Op;
 use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::state::State;
-use dray_model::volume::StoredVolume;
-use dray_model::{NodeName, Volume, VolumeDir};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, UNIX_EPOCH};
 
-/// Volumes found on a node's disk but missing from the replicated state are recorded only while the node has
-/// fewer volumes than this, so that a malicious node can't bloat the state.
+/// Volumes found on a node's disk but missing from the replicated state are recorded only while the
+/// node has fewer volumes than this, so that a malicious node can't bloat the state.
 const VOLUMES_PER_NODE_MAX: usize = 1_000;
 
 /// The start of the last year that RFC 3339 can represent, in Unix milliseconds.
 const YEAR_9999_MS: u64 = 253_370_764_800_000;
 
-/// Given all volumes stored on a node, returns the command that records those missing from the replicated
-/// state, if there are any.
+/// Given all volumes stored on a node, returns the command that records those missing from the
+/// replicated state, if there are any.
 pub fn plan_record_volumes(
     state: &State,
     node: &NodeName,
@@ -37,27 +40,32 @@ pub(super) fn record(
     volumes: &BTreeMap<VolumeDir, StoredVolume>,
 ) -> OpResult {
     state.require_node(node)?;
-    // Volumes of a slot that arrived on the node together form one consistency group and share a number.
+    // Volumes of a slot that arrived on the node together form one consistency group and share a
+    // number.
     let mut numbers = BTreeMap::new();
     for (dir, StoredVolume { size_bytes, modified_ms }) in unknown(state, node, volumes) {
         let Some(first) = dir.first_id() else { continue };
         let arrival = dir.as_str().rsplit('@').next().unwrap_or_default().to_owned();
-        let number =
-            *numbers.entry((first.task.clone(), arrival)).or_insert_with(|| free_number(state, &first.task));
+        let number = *numbers
+            .entry((first.task.clone(), arrival))
+            .or_insert_with(|| free_number(state, &first.task));
         let id = Some(first.detached(number)).filter(|id| state.volume(id).is_none());
         let id = id.unwrap_or_else(|| first.detached(free_number(state, &first.task)));
-        // The write time helps the user tell a volume from its replica. Clamp it so that a malicious node
-        // can't make it unprintable.
+        // The write time helps the user tell a volume from its replica. Clamp it so that a
+        // malicious node can't make it unprintable.
         let written = UNIX_EPOCH + Duration::from_millis(modified_ms.min(YEAR_9999_MS));
         let written = humantime::format_rfc3339_millis(written);
         let message = format!(
-            "found an unknown volume or replica on {node}, last written at {written}; check its contents before running \
-             `clusterctl volume attach {id:#} {first:#}`"
+            "found an unknown volume or replica on {node}, last written at {written}; check its \
+             contents before running `clusterctl volume attach {id:#} {first:#}`"
         );
         state.warn(&id, "Found", message);
         let node = node.clone();
         let created_ms = state.clock_ms();
-        state.put_volume(Volume { used: true, ..Volume::new(id, node, dir, size_bytes, created_ms) });
+        state.put_volume(Volume {
+            used: true,
+            ..Volume::new(id, node, dir, size_bytes, created_ms)
+        });
     }
     Ok(Reply::Done)
 }
@@ -99,7 +107,8 @@ mod tests {
         let node = "node-1".parse::<NodeName>().unwrap();
         let dir = |text: &str| text.parse::<VolumeDir>().unwrap();
         let id = "db-0/data".parse().unwrap();
-        let volumes = vec![crate::command::ImportedVolume { id, dir: dir("db-0.data.1@1"), size_bytes: 1 }];
+        let volumes =
+            vec![crate::command::ImportedVolume { id, dir: dir("db-0.data.1@1"), size_bytes: 1 }];
         run(&mut state, Op::ImportVolume { node: node.clone(), volumes }).unwrap();
         state.discard_volume(&node, dir("db-0.data.2@1"));
         let all = ["db-0.data.1@1", "db-0.data.2@1", "db-0.data.3@m-7", "junk"]
@@ -109,8 +118,11 @@ mod tests {
         for _ in 0..2 {
             run(&mut state, op.clone()).unwrap();
         }
-        let listed =
-            state.volumes().records().values().map(|volume| format!("{} in {}", volume.id, volume.dir));
+        let listed = state
+            .volumes()
+            .records()
+            .values()
+            .map(|volume| format!("{} in {}", volume.id, volume.dir));
         assert_eq!(
             listed.collect::<Vec<_>>(),
             ["db-0/data in db-0.data.1@1", "db-0/data.1 in db-0.data.3@m-7"]
@@ -130,8 +142,9 @@ mod tests {
         let mut state = cluster(1);
         let node = "node-1".parse::<NodeName>().unwrap();
         for round in 0..3 {
-            let volumes =
-                (0..600).map(|n| (format!("a-{n}.data.{round}@1").parse().unwrap(), HOSTILE)).collect();
+            let volumes = (0..600)
+                .map(|n| (format!("a-{n}.data.{round}@1").parse().unwrap(), HOSTILE))
+                .collect();
             run(&mut state, Op::RecordVolumes { node: node.clone(), volumes }).unwrap();
         }
         assert_eq!(state.volumes().records().len(), VOLUMES_PER_NODE_MAX);

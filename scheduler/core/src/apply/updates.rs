@@ -1,5 +1,12 @@
 //! Rolling updates: completing, failing, pausing and rolling back revisions.
 
+use std::sync::Arc;
+
+use dray_model::Workload;
+use dray_model::ids::WorkloadName;
+use dray_model::spec::{Template, WorkloadSpec};
+use dray_model::update::{OnFailure, RevisionOrigin, Rollout, TaskFailure};
+
 use super::admission::check_rollback;
 use super::daemons::reassign_slots_of;
 use super::network::unpublish_taken_ports;
@@ -9,11 +16,6 @@ use super::workloads::{check_feasible, editable, unchanged, updated};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::Workload;
-use dray_model::ids::WorkloadName;
-use dray_model::spec::{Template, WorkloadSpec};
-use dray_model::update::{OnFailure, RevisionOrigin, Rollout, TaskFailure};
-use std::sync::Arc;
 
 /// Completes a rollout once all tasks run the new revision.
 pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) -> OpResult {
@@ -23,8 +25,14 @@ pub(super) fn complete(state: &mut State, name: &WorkloadName, revision: u64) ->
     Ok(Reply::Done)
 }
 
-/// Handles a failed task of the new revision: rolls back to the previous revision, or pauses the update.
-pub(super) fn fail(state: &mut State, name: &WorkloadName, revision: u64, failure: &TaskFailure) -> OpResult {
+/// Handles a failed task of the new revision: rolls back to the previous revision, or pauses the
+/// update.
+pub(super) fn fail(
+    state: &mut State,
+    name: &WorkloadName,
+    revision: u64,
+    failure: &TaskFailure,
+) -> OpResult {
     let mut workload = active_rollout(state, name, revision)?;
     if let Some(known) = workload.revisions.get_mut(&revision) {
         known.failure = Some(failure.clone());
@@ -60,7 +68,8 @@ fn stop_update(state: &mut State, workload: Workload, message: String) -> Reply 
     Reply::Done
 }
 
-/// Rolls back to revision `to` at a user's request. Defaults to the latest earlier revision that didn't fail.
+/// Rolls back to revision `to` at a user's request. Defaults to the latest earlier revision that
+/// didn't fail.
 pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> OpResult {
     let old = editable(state, name)?;
     let present = old.revisions.get(&old.revision).map(|known| known.origin);
@@ -69,9 +78,9 @@ pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> O
         (None, Some(RevisionOrigin::Rollback { to })) => {
             return Err(Refusal::AlreadyRolledBack { name: name.clone(), to });
         }
-        (None, _) => {
-            state.rollback_revision(&old).ok_or_else(|| Refusal::NothingToUndo { name: name.clone() })?
-        }
+        (None, _) => state
+            .rollback_revision(&old)
+            .ok_or_else(|| Refusal::NothingToUndo { name: name.clone() })?,
     };
     let is_earlier = to != old.revision && old.revisions.contains_key(&to);
     let template = state.template(name, to).cloned().filter(|_| is_earlier);
@@ -83,13 +92,21 @@ pub(super) fn undo(state: &mut State, name: &WorkloadName, to: Option<u64>) -> O
     Ok(updated(Vec::new()))
 }
 
-/// Creates a new workload revision that equals an earlier one, including its container image digests.
-fn roll_back(state: &mut State, old: &Workload, (to, pinned): (u64, Arc<Template>), origin: RevisionOrigin) {
+/// Creates a new workload revision that equals an earlier one, including its container image
+/// digests.
+fn roll_back(
+    state: &mut State,
+    old: &Workload,
+    (to, pinned): (u64, Arc<Template>),
+    origin: RevisionOrigin,
+) {
     let revision = old.revision + 1;
     let mut template = pinned.without_pins();
     if let Some(known) = old.revisions.get(&to) {
         for container in &mut template.containers {
-            container.image.clone_from(known.secondary_images.get(&container.name).unwrap_or(&known.image));
+            container
+                .image
+                .clone_from(known.secondary_images.get(&container.name).unwrap_or(&known.image));
         }
     }
     // Another workload must not be able to block an automatic rollback.
@@ -122,7 +139,8 @@ pub(super) fn set_paused(state: &mut State, name: &WorkloadName, paused: bool) -
 /// Returns the workload if its rollout to `revision` is in progress and not paused.
 fn active_rollout(state: &State, name: &WorkloadName, revision: u64) -> Result<Workload, Refusal> {
     let workload = state.require_workload(name)?.clone();
-    let is_active = workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);
+    let is_active =
+        workload.revision == revision && workload.rollout.is_some_and(|rollout| !rollout.paused);
     if is_active && !workload.deleting {
         Ok(workload)
     } else {

@@ -1,18 +1,22 @@
 //! Users' tokens, and the rules that go beyond one user.
 
+use dray_model::object::user::{Role, TOKENS_MAX, Token};
+use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject, key};
+
 use crate::command::{NewToken, Op};
 use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::object::user::{Role, TOKENS_MAX, Token};
-use dray_model::object::{ObjectDefinition, ObjectSpec, StatusEntry, StoredObject, key};
 
 pub(super) fn create_token(state: &mut State, new: &NewToken) -> OpResult {
     let mut user = require(state, &new.user)?;
     let now_ms = state.clock_ms();
     forget_expired(&mut user, now_ms);
     if user.status.len() >= TOKENS_MAX {
-        return Err(Refusal::invalid("name", format!("the user has {TOKENS_MAX} tokens; delete one first")));
+        return Err(Refusal::invalid(
+            "name",
+            format!("the user has {TOKENS_MAX} tokens; delete one first"),
+        ));
     }
     let hash = new.hash.clone();
     let description = new.description.clone();
@@ -57,7 +61,9 @@ pub(super) fn delete_token(state: &mut State, name: &str, id: &str) -> OpResult 
     if was_last && !is_usable_admin(&user, state.clock_ms()) {
         return Err(Refusal::invalid(
             "id",
-            format!("is the last credential of any admin; first run `clusterctl token create {name}`"),
+            format!(
+                "is the last credential of any admin; first run `clusterctl token create {name}`"
+            ),
         ));
     }
 
@@ -79,7 +85,10 @@ fn is_usable_admin(object: &StoredObject, now_ms: u64) -> bool {
 }
 
 fn require(state: &State, name: &str) -> Result<StoredObject, Refusal> {
-    state.user_named(name).cloned().ok_or_else(|| Refusal::UnknownObject { key: key(ObjectSpec::USER, name) })
+    state
+        .user_named(name)
+        .cloned()
+        .ok_or_else(|| Refusal::UnknownObject { key: key(ObjectSpec::USER, name) })
 }
 
 /// Refuses to replace `old` with `new`, or to delete it, if that leaves no admin.
@@ -88,22 +97,30 @@ pub(super) fn check_admin_remains(
     old: &ObjectDefinition,
     new: Option<&ObjectDefinition>,
 ) -> Result<(), Refusal> {
-    let is_admin =
-        |one: &ObjectDefinition| one.spec.as_user().is_some_and(|user| user.grants(Role::Admin, None));
-    let others = state.objects().values().map(|object| &object.definition).filter(|other| *other != old);
+    let is_admin = |one: &ObjectDefinition| {
+        one.spec.as_user().is_some_and(|user| user.grants(Role::Admin, None))
+    };
+    let others =
+        state.objects().values().map(|object| &object.definition).filter(|other| *other != old);
     if is_admin(old) && !others.chain(new).any(is_admin) {
         return Err(Refusal::LastAdmin { name: old.name.clone() });
     }
     Ok(())
 }
 
-/// Removes the roles in a deleted namespace, so that they don't apply to a later one of the same name.
+/// Removes the roles in a deleted namespace, so that they don't apply to a later one of the same
+/// name.
 pub(super) fn unbind(state: &mut State, namespace: &str) {
     for mut object in state.objects().clone().into_iter().map(|(_, object)| object) {
         if let ObjectSpec::User(user) = &mut object.definition.spec
-            && user.roles.extract_if(.., |one| one.namespace.as_deref() == Some(namespace)).count() > 0
+            && user.roles.extract_if(.., |one| one.namespace.as_deref() == Some(namespace)).count()
+                > 0
         {
-            state.info(&object.definition.key(), "Updated", format!("namespace {namespace} was deleted"));
+            state.info(
+                &object.definition.key(),
+                "Updated",
+                format!("namespace {namespace} was deleted"),
+            );
             state.put_object(object);
         }
     }
@@ -118,12 +135,15 @@ pub(super) fn is_about_user(op: &Op) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::testing::{cluster, run};
     use dray_model::object::user::UserSpec;
 
+    use super::*;
+    use crate::testing::{cluster, run};
+
     fn put(name: &str, spec: ObjectSpec) -> Op {
-        Op::PutObject(ObjectDefinition { name: name.into(), labels: Default::default(), spec }.into())
+        Op::PutObject(
+            ObjectDefinition { name: name.into(), labels: Default::default(), spec }.into(),
+        )
     }
 
     fn user(name: &str, roles: &[&str]) -> Op {

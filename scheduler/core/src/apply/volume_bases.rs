@@ -7,7 +7,8 @@
 //!       copy on a drained node --------> unused --> new replica, or discarded
 //! ```
 //!
-//! While a migration is undecided, its target has exactly one copy of each volume, in the same directory.
+//! While a migration is undecided, its target has exactly one copy of each volume, in the same
+//! directory.
 
 use dray_model::volume::VolumeBase;
 use dray_model::{Migration, MigrationPhase, NodeName, Volume, VolumeDir, VolumeId};
@@ -21,7 +22,8 @@ pub(super) fn claim(state: &mut State, migration: &Migration) {
     let target = &migration.target;
     for mut volume in state.carried_volumes(&migration.task).cloned().collect::<Vec<_>>() {
         if volume.replicas().all(|replica| replica.node != *target) {
-            let dir = take(&mut volume, target).unwrap_or_else(|| volume.dir.for_migration(migration.id));
+            let dir =
+                take(&mut volume, target).unwrap_or_else(|| volume.dir.for_migration(migration.id));
             volume.bases.push(VolumeBase { node: target.clone(), dir, unused_since_ms: None });
             state.put_volume(volume);
         }
@@ -31,7 +33,8 @@ pub(super) fn claim(state: &mut State, migration: &Migration) {
 /// Keeps what an aborted migration has sent, for the next attempt.
 pub(super) fn release(state: &mut State, migration: &Migration) {
     let target = &migration.target;
-    let has_started = migration.history.iter().any(|entered| entered.phase == MigrationPhase::Reserved);
+    let has_started =
+        migration.history.iter().any(|entered| entered.phase == MigrationPhase::Reserved);
     for mut volume in state.volumes().of_slot(&migration.task).cloned().collect::<Vec<_>>() {
         let Some(dir) = take(&mut volume, target) else { continue };
         if has_started || dir != volume.dir.for_migration(migration.id) {
@@ -45,25 +48,47 @@ pub(super) fn release(state: &mut State, migration: &Migration) {
     }
 }
 
-/// Gives up a former primary or replica. It stays as a base if the volume is on its way to that node, or
-/// may return after a drain.
-pub(super) fn keep_or_discard(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir) {
+/// Gives up a former primary or replica. It stays as a base if the volume is on its way to that
+/// node, or may return after a drain.
+pub(super) fn keep_or_discard(
+    state: &mut State,
+    volume: &mut Volume,
+    node: NodeName,
+    dir: VolumeDir,
+) {
     let is_drained = state.node(&node).is_some_and(|node| node.draining);
     give_up(state, volume, node, dir, is_drained);
 }
 
-/// Gives up a replica whose replacement is complete. That may have taken longer than its node's drain and reboot.
-pub(super) fn keep_superseded(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir) {
+/// Gives up a replica whose replacement is complete. That may have taken longer than its node's
+/// drain and reboot.
+pub(super) fn keep_superseded(
+    state: &mut State,
+    volume: &mut Volume,
+    node: NodeName,
+    dir: VolumeDir,
+) {
     let may_return = state.node(&node).is_some_and(|node| node.draining || node.is_ready());
     give_up(state, volume, node, dir, may_return);
 }
 
-fn give_up(state: &mut State, volume: &mut Volume, node: NodeName, dir: VolumeDir, may_return: bool) {
+fn give_up(
+    state: &mut State,
+    volume: &mut Volume,
+    node: NodeName,
+    dir: VolumeDir,
+    may_return: bool,
+) {
     let migration = state.task(&volume.id.task).and_then(|task| state.migration(task.migration?));
-    let is_target = migration.is_some_and(|migration| migration.is_undecided() && migration.target == node);
+    let is_target =
+        migration.is_some_and(|migration| migration.is_undecided() && migration.target == node);
 
     if (is_target || may_return) && !volume.id.is_detached() {
-        volume.bases.push(VolumeBase { node, dir, unused_since_ms: (!is_target).then(|| state.clock_ms()) });
+        volume.bases.push(VolumeBase {
+            node,
+            dir,
+            unused_since_ms: (!is_target).then(|| state.clock_ms()),
+        });
     } else {
         state.discard_volume(&node, dir);
     }

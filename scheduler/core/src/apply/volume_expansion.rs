@@ -1,13 +1,15 @@
 //! Online expansion of volumes while their tasks run.
 
-use crate::refusal::Refusal;
-use crate::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::ids::NodeName;
 use dray_model::resources::MemoryBytes;
 use dray_model::spec::{Template, VolumeMount};
 use dray_model::validate::Violation;
 use dray_model::{Migration, Volume, Workload};
-use std::collections::{BTreeMap, BTreeSet};
+
+use crate::refusal::Refusal;
+use crate::state::State;
 
 /// A pending increase of a volume's size, or change of the disk capacity that it reserves.
 struct Expansion {
@@ -17,19 +19,22 @@ struct Expansion {
     field: String,
 }
 
-/// The volume expansions that a template requires for a workload's placed tasks. Tasks of older revisions are
-/// expanded when they are replaced.
+/// The volume expansions that a template requires for a workload's placed tasks. Tasks of older
+/// revisions are expanded when they are replaced.
 fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Expansion> {
     let tasks = state.tasks_of(&workload.name);
     let present = tasks.filter(|task| task.revision == workload.revision && task.node.is_some());
-    let volumes: Vec<&Volume> = present.flat_map(|task| state.volumes().of_slot(&task.id)).collect();
+    let volumes: Vec<&Volume> =
+        present.flat_map(|task| state.volumes().of_slot(&task.id)).collect();
     let mut found = Vec::new();
     let mut seen = BTreeSet::new();
-    for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name)) {
+    for (field, wanted) in template.volume_fields().filter(|(_, wanted)| seen.insert(&wanted.name))
+    {
         let differs = |volume: &Volume| {
             volume.size_bytes < wanted.size.0 || volume.reserved_bytes != wanted.reserved_bytes()
         };
-        let changed = volumes.iter().filter(|volume| volume.id.name == wanted.name && differs(volume));
+        let changed =
+            volumes.iter().filter(|volume| volume.id.name == wanted.name && differs(volume));
         found.extend(changed.map(|volume| Expansion {
             volume: Volume::clone(volume),
             wanted: wanted.clone(),
@@ -40,7 +45,11 @@ fn expansions(state: &State, workload: &Workload, template: &Template) -> Vec<Ex
 }
 
 /// Refuses a template whose volumes can't be expanded on their current nodes.
-pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> Result<(), Refusal> {
+pub(super) fn check(
+    state: &State,
+    workload: &Workload,
+    template: &Template,
+) -> Result<(), Refusal> {
     let mut promised: BTreeMap<NodeName, u64> = BTreeMap::new();
     let mut violations = Vec::new();
     for Expansion { volume, wanted, field } in expansions(state, workload, template) {
@@ -51,7 +60,8 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
         let is_migrating = |m: &&Migration| m.task == volume.id.task && m.is_undecided();
         let problem = if let Some(migration) = state.migrations().values().find(is_migrating) {
             format!(
-                "volume {} can't be expanded during migration {}; apply again when the migration has finished",
+                "volume {} can't be expanded during migration {}; apply again when the migration \
+                 has finished",
                 volume.id, migration.id
             )
         } else if *on_node > free {
@@ -62,7 +72,8 @@ pub(super) fn check(state: &State, workload: &Workload, template: &Template) -> 
             let node = &volume.node;
             let task = &volume.id.task;
             format!(
-                "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl migrate {task:#}` to move it to a node with more space"
+                "volume {id} needs {more} more, but {node} has only {free} free; try `clusterctl \
+                 migrate {task:#}` to move it to a node with more space"
             )
         } else {
             continue;
@@ -79,9 +90,13 @@ pub(super) fn expand_all(state: &mut State, workload: &Workload, template: &Temp
     }
 }
 
-/// Returns the volume with at least the requested size and with the requested disk reservation. If its
-/// replica then no longer fits on the replica's node, the planner replaces it.
+/// Returns the volume with at least the requested size and with the requested disk reservation. If
+/// its replica then no longer fits on the replica's node, the planner replaces it.
 pub(super) fn expanded(volume: Volume, wanted: &VolumeMount) -> Volume {
     let size_bytes = volume.size_bytes.max(wanted.size.0);
-    Volume { size_bytes, reserved_bytes: wanted.reserve.map_or(size_bytes, |reserve| reserve.0), ..volume }
+    Volume {
+        size_bytes,
+        reserved_bytes: wanted.reserve.map_or(size_bytes, |reserve| reserve.0),
+        ..volume
+    }
 }

@@ -1,8 +1,12 @@
-//! Tracks the replicas of each task's volumes: their node, the time of their latest volume snapshot, and why
-//! they lag.
+//! Tracks the replicas of each task's volumes: their node, the time of their latest volume
+//! snapshot, and why they lag.
 //!
-//! A complete replica is dropped only when a newer complete replica exists, or when replication is no longer
-//! wanted and the primary's node is ready.
+//! A complete replica is dropped only when a newer complete replica exists, or when replication is
+//! no longer wanted and the primary's node is ready.
+
+use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
+use dray_model::ids::NodeName;
+use dray_model::{Node, Volume, VolumeDir, VolumeId, VolumeReplica};
 
 use super::stale;
 use super::volume_bases::{self, keep_or_discard};
@@ -10,9 +14,6 @@ use crate::outcome::{OpResult, Reply};
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::volume_replication::VolumeGroup;
-use dray_model::assignment::{ReplicaReport, ReplicationOutcome};
-use dray_model::ids::NodeName;
-use dray_model::{Node, Volume, VolumeDir, VolumeId, VolumeReplica};
 
 /// Starts replicating the volume `id` and the other volumes of its task to `node`.
 pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResult {
@@ -27,7 +28,8 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
     }
     if !suits {
         let message = format!(
-            "the task couldn't start on {node}, so it can't fail over; the replica moves once a suitable node is schedulable"
+            "the task couldn't start on {node}, so it can't fail over; the replica moves once a \
+             suitable node is schedulable"
         );
         state.warn(id, "ReplicaMisplaced", message);
     }
@@ -35,7 +37,8 @@ pub(super) fn start(state: &mut State, id: &VolumeId, node: &NodeName) -> OpResu
 }
 
 fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
-    let (there, elsewhere): (Vec<_>, Vec<_>) = volume.replicas().cloned().partition(|one| one.node == *node);
+    let (there, elsewhere): (Vec<_>, Vec<_>) =
+        volume.replicas().cloned().partition(|one| one.node == *node);
     let mut retired_replica = None;
     for replica in elsewhere {
         match replica.at_ms {
@@ -49,11 +52,16 @@ fn retarget(state: &mut State, mut volume: Volume, node: &NodeName) {
             .unwrap_or_else(|| volume.dir.for_replica(unique_entry(state)));
         VolumeReplica { node: node.clone(), dir, at_ms: None, in_sync: false }
     });
-    state.put_volume(Volume { replica: Some(copy), retired_replica, replication_error: None, ..volume });
+    state.put_volume(Volume {
+        replica: Some(copy),
+        retired_replica,
+        replication_error: None,
+        ..volume
+    });
 }
 
-/// A unique number for the Raft log entry being applied. It combines the entry's index with the log's
-/// generation, because a log restored from backup reuses indexes.
+/// A unique number for the Raft log entry being applied. It combines the entry's index with the
+/// log's generation, because a log restored from backup reuses indexes.
 fn unique_entry(state: &State) -> u64 {
     state.identity().generation().saturating_sub(1) * 1_000_000_000 + state.applied()
 }
@@ -97,14 +105,15 @@ pub(super) fn open_for_writing(state: &State, volume: Volume) -> Volume {
     }
 }
 
-/// Forces another sync of an unused volume's replica before the volume moves to the replica's node. The
-/// replica may have been marked in sync for months, and its node's disk may have been replaced since.
+/// Forces another sync of an unused volume's replica before the volume moves to the replica's node.
+/// The replica may have been marked in sync for months, and its node's disk may have been replaced
+/// since.
 pub(super) fn require_fresh_snapshot(state: &State, volume: Volume) -> Volume {
     Volume { destination: volume.destination.clone(), ..open_for_writing(state, volume) }
 }
 
-/// Applies a node's reports about volume replicas. Agents repeat these reports each time they reconnect to
-/// the leader.
+/// Applies a node's reports about volume replicas. Agents repeat these reports each time they
+/// reconnect to the leader.
 pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[ReplicaReport]) {
     for ReplicaReport { dir, outcome } in reports {
         if *outcome == ReplicationOutcome::Missing {
@@ -113,8 +122,9 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
         }
 
         let mut volumes = state.volumes().records().values();
-        let found = volumes
-            .find_map(|volume| Some((volume, volume.replica.as_ref().filter(|copy| copy.dir == *dir)?)));
+        let found = volumes.find_map(|volume| {
+            Some((volume, volume.replica.as_ref().filter(|copy| copy.dir == *dir)?))
+        });
         let Some((volume, copy)) = found else { continue };
         match outcome {
             ReplicationOutcome::Stored { at_ms, idle_generation } if copy.node == *node => {
@@ -136,8 +146,8 @@ pub(super) fn apply_reports(state: &mut State, node: &NodeName, reports: &[Repli
     }
 }
 
-/// Forgets the snapshot of a replica that its node can't find. Its directory isn't discarded, because
-/// the disk may only be unmounted.
+/// Forgets the snapshot of a replica that its node can't find. Its directory isn't discarded,
+/// because the disk may only be unmounted.
 fn give_up(state: &mut State, node: &NodeName, dir: &VolumeDir) {
     let Some(mut volume) = replaceable(state, node, dir).cloned() else { return };
 
@@ -149,14 +159,19 @@ fn give_up(state: &mut State, node: &NodeName, dir: &VolumeDir) {
     }
     let volume = require_fresh_snapshot(state, volume);
 
-    state.warn(&volume.id, "ReplicaMissing", format!("the replica is no longer on the disk of {node}"));
+    state.warn(
+        &volume.id,
+        "ReplicaMissing",
+        format!("the replica is no longer on the disk of {node}"),
+    );
     state.put_volume(volume);
 }
 
 /// Returns the volume of a complete replica, if that can be made again. While the volume's own node
 /// is away, the replica may be the only copy, on a disk that has yet to be mounted.
 fn replaceable<'a>(state: &'a State, node: &NodeName, dir: &VolumeDir) -> Option<&'a Volume> {
-    let is_it = |copy: &VolumeReplica| copy.dir == *dir && copy.node == *node && copy.at_ms.is_some();
+    let is_it =
+        |copy: &VolumeReplica| copy.dir == *dir && copy.node == *node && copy.at_ms.is_some();
     let volume = state.volumes().records().values().find(|volume| volume.replicas().any(is_it))?;
 
     state.node(&volume.node).is_some_and(Node::is_responsive).then_some(volume)
@@ -167,8 +182,8 @@ pub(super) fn is_redundant(state: &State, node: &NodeName, report: &ReplicaRepor
     report.outcome == ReplicationOutcome::Missing && replaceable(state, node, &report.dir).is_none()
 }
 
-/// Records that a volume replica has received a newer snapshot, and gives up the older (retired) replica that
-/// it supersedes.
+/// Records that a volume replica has received a newer snapshot, and gives up the older (retired)
+/// replica that it supersedes.
 fn store(state: &mut State, mut volume: Volume, copy: VolumeReplica) {
     let node = &copy.node;
     if volume.replica.as_ref().is_some_and(|copy| copy.at_ms.is_none()) {
@@ -191,8 +206,8 @@ pub(super) fn record_error(state: &mut State, id: &VolumeId, reason: &str) -> Op
     Ok(Reply::Done)
 }
 
-/// Stores a volume's latest replication error. Only the first error since the last replicated snapshot emits
-/// an event.
+/// Stores a volume's latest replication error. Only the first error since the last replicated
+/// snapshot emits an event.
 fn set_error(state: &mut State, volume: Volume, reason: &str) {
     if volume.replication_error.is_none() {
         let message = match volume.replicas().find(|replica| replica.at_ms.is_some()) {
@@ -207,6 +222,9 @@ fn set_error(state: &mut State, volume: Volume, reason: &str) {
     state.put_volume(Volume { replication_error: Some(reason.to_owned()), ..volume });
 }
 
-pub(super) fn existing_group<'a>(state: &'a State, id: &VolumeId) -> Result<VolumeGroup<'a>, Refusal> {
+pub(super) fn existing_group<'a>(
+    state: &'a State,
+    id: &VolumeId,
+) -> Result<VolumeGroup<'a>, Refusal> {
     Ok(VolumeGroup::of(state, state.require_volume(id)?))
 }

@@ -1,11 +1,19 @@
-//! Volume lifecycle. A volume is created with the first task that needs it, migrates with that task, and is
-//! removed only at a user's request.
+//! Volume lifecycle. A volume is created with the first task that needs it, migrates with that
+//! task, and is removed only at a user's request.
 //!
 //! ```text
 //! placed -> (volume is created) -> migrated with its task -> ... -> deleted by a user
 //!                   |
 //!                   '-> detached: the slot continues without it; it is kept under another name
 //! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
+use dray_model::spec::Template;
+use dray_model::task::DesiredState;
+use dray_model::volume::PROJECT_LABEL;
+use dray_model::{Task, TaskPhase, Volume, VolumeDir, VolumeId};
 
 use super::namespaces::check_within;
 use super::volume_bases;
@@ -16,16 +24,10 @@ use crate::outcome::OpResult;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 use crate::state::State;
-use dray_model::ids::{Epoch, NodeName, TaskId, WorkloadName};
-use dray_model::spec::Template;
-use dray_model::task::DesiredState;
-use dray_model::volume::PROJECT_LABEL;
-use dray_model::{Task, TaskPhase, Volume, VolumeDir, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Prepares a task's volumes on the node where it is placed, creating missing ones. The old volumes are
-/// detached (kept under another name) if they are on another, lost node, or if the task is restored from a
-/// checkpoint (`from_checkpoint`).
+/// Prepares a task's volumes on the node where it is placed, creating missing ones. The old volumes
+/// are detached (kept under another name) if they are on another, lost node, or if the task is
+/// restored from a checkpoint (`from_checkpoint`).
 pub(super) fn place(
     state: &mut State,
     task: &TaskId,
@@ -36,20 +38,29 @@ pub(super) fn place(
     if !template.has_volumes() {
         return;
     }
-    let old = state.volumes().of_slot(task).filter(|volume| from_checkpoint || volume.node != *node);
+    let old =
+        state.volumes().of_slot(task).filter(|volume| from_checkpoint || volume.node != *node);
     let old = old.cloned().collect();
     detach_with_warning(state, old);
     ensure_volumes(state, task, template, node, epoch);
-    let project =
-        state.workload(&task.workload).and_then(|workload| workload.labels.get(PROJECT_LABEL)).cloned();
+    let project = state
+        .workload(&task.workload)
+        .and_then(|workload| workload.labels.get(PROJECT_LABEL))
+        .cloned();
     for volume in state.volumes().of_slot(task).cloned().collect::<Vec<_>>() {
         state.put_volume(Volume { project: project.clone(), ..open_for_writing(state, volume) });
     }
 }
 
-/// Records the template's volumes that the task doesn't have yet, and expands existing ones to the requested
-/// size.
-fn ensure_volumes(state: &mut State, task: &TaskId, template: &Template, node: &NodeName, epoch: Epoch) {
+/// Records the template's volumes that the task doesn't have yet, and expands existing ones to the
+/// requested size.
+fn ensure_volumes(
+    state: &mut State,
+    task: &TaskId,
+    template: &Template,
+    node: &NodeName,
+    epoch: Epoch,
+) {
     for wanted in template.volumes() {
         let id = VolumeId { task: task.clone(), name: wanted.name.clone() };
         let volume = state.volume(&id).cloned().unwrap_or_else(|| {
@@ -60,8 +71,8 @@ fn ensure_volumes(state: &mut State, task: &TaskId, template: &Template, node: &
     }
 }
 
-/// Detaches a task's volumes (keeps them under another name) so that it starts with new ones, and emits a
-/// warning for each.
+/// Detaches a task's volumes (keeps them under another name) so that it starts with new ones, and
+/// emits a warning for each.
 pub(super) fn detach_with_warning(state: &mut State, volumes: Vec<Volume>) {
     for (Volume { id, node, .. }, kept) in volumes.iter().zip(detach(state, volumes.clone())) {
         let message = format!(
@@ -72,12 +83,13 @@ pub(super) fn detach_with_warning(state: &mut State, volumes: Vec<Volume>) {
     }
 }
 
-/// Detaches volumes from their task by renaming them with the next free numeric suffix, as in `data.1`. They
-/// are no longer replicated. Returns their new names.
+/// Detaches volumes from their task by renaming them with the next free numeric suffix, as in
+/// `data.1`. They are no longer replicated. Returns their new names.
 pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     let Some(first) = volumes.first() else { return Vec::new() };
     let number = free_number(state, &first.id.task);
-    let rename = |volume: Volume| Volume { id: volume.id.detached(number), destination: None, ..volume };
+    let rename =
+        |volume: Volume| Volume { id: volume.id.detached(number), destination: None, ..volume };
     for volume in volumes.iter() {
         state.remove_volume(&volume.id);
     }
@@ -87,8 +99,8 @@ pub(super) fn detach(state: &mut State, volumes: Vec<Volume>) -> Vec<VolumeId> {
     names
 }
 
-/// Stores the records of one task's volumes without their replicas. The replica of a volume on an unreachable
-/// node may be the only remaining data, so it is kept as a separate volume.
+/// Stores the records of one task's volumes without their replicas. The replica of a volume on an
+/// unreachable node may be the only remaining data, so it is kept as a separate volume.
 pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
     let mut rescued: BTreeMap<(NodeName, u64), Vec<Volume>> = BTreeMap::new();
     for mut volume in volumes {
@@ -97,8 +109,13 @@ pub(super) fn put_without_replicas(state: &mut State, volumes: Vec<Volume>) {
         let kept = replicas.map(|replica| replica.take_if(|one| is_lost && one.at_ms.is_some()));
         for replica in kept.into_iter().flatten() {
             let at_ms = replica.at_ms.unwrap_or_default();
-            let own =
-                Volume::new(volume.id.clone(), replica.node.clone(), replica.dir, volume.size_bytes, at_ms);
+            let own = Volume::new(
+                volume.id.clone(),
+                replica.node.clone(),
+                replica.dir,
+                volume.size_bytes,
+                at_ms,
+            );
             let own = Volume { used: true, reserved_bytes: volume.reserved_bytes, ..own };
             rescued.entry((replica.node, at_ms)).or_default().push(own);
         }
@@ -144,7 +161,9 @@ pub(super) fn observe(state: &mut State, task: &TaskId) {
 fn has_run(task: &Task) -> bool {
     match task.observed.phase {
         // The phase may be stale while a task is being stopped.
-        TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited => task.desired == DesiredState::Run,
+        TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Exited => {
+            task.desired == DesiredState::Run
+        }
         // In these phases, the task counts as having run only if its node reported so earlier.
         TaskPhase::Pending
         | TaskPhase::Preparing
@@ -174,25 +193,30 @@ fn remove(state: &mut State, volume: Volume) {
 
 /// Deletes all volumes of a workload that a user deleted together with its volumes.
 pub(super) fn delete_of(state: &mut State, workload: &WorkloadName) {
-    let theirs = state.volumes().records().values().filter(|volume| volume.id.task.workload == *workload);
+    let theirs =
+        state.volumes().records().values().filter(|volume| volume.id.task.workload == *workload);
     for volume in theirs.cloned().collect::<Vec<_>>() {
         remove(state, volume);
     }
 }
 
-/// Records volumes that a user imported on a node. If they conflict with the task's existing volumes, or the
-/// task is already placed, all of them are recorded as detached (named like `data.1`) until a user attaches
-/// them.
+/// Records volumes that a user imported on a node. If they conflict with the task's existing
+/// volumes, or the task is already placed, all of them are recorded as detached (named like
+/// `data.1`) until a user attaches them.
 pub(super) fn import(state: &mut State, node: &NodeName, imported: &[ImportedVolume]) -> OpResult {
     state.require_node(node)?;
-    let is_new = |one: &&ImportedVolume| state.volumes().records().values().all(|known| known.dir != one.dir);
+    let is_new = |one: &&ImportedVolume| {
+        state.volumes().records().values().all(|known| known.dir != one.dir)
+    };
     // A scheduler that got no response may have retried the import.
     let Some(first) = imported.first().filter(is_new) else { return Ok(Reply::Done) };
     let slot = &first.id.task;
     let fits = state.volumes().of_slot(slot).all(|other| other.node == *node);
     let has_task = state.task(slot).is_some_and(|task| task.node.is_some());
     let is_free = |one: &ImportedVolume| match one.id.number() {
-        Some(number) => state.volumes().all_of_slot(slot).all(|other| other.id.number() != Some(number)),
+        Some(number) => {
+            state.volumes().all_of_slot(slot).all(|other| other.id.number() != Some(number))
+        }
         None => state.volume(&one.id).is_none() && fits && !has_task,
     };
     let number = (!imported.iter().all(is_free)).then(|| free_number(state, slot));
@@ -216,9 +240,9 @@ pub(super) fn discard_import(state: &mut State, node: &NodeName, dirs: &[VolumeD
     Ok(Reply::Done)
 }
 
-/// Attaches a volume, such as a detached one, to a task by renaming it to `to`. It swaps names with the
-/// task's current volume. Volumes that were detached together are attached together, unless the user attaches
-/// one of them under a different name.
+/// Attaches a volume, such as a detached one, to a task by renaming it to `to`. It swaps names with
+/// the task's current volume. Volumes that were detached together are attached together, unless the
+/// user attaches one of them under a different name.
 pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResult {
     check_within("to", &to.to_string(), id.task.namespace())?;
     let group = existing_group(state, id)?;
@@ -231,7 +255,8 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
         }
     };
     let members = group.volumes().filter(|volume| is_whole || volume.id == *id);
-    let swaps: Vec<(Volume, VolumeId)> = members.map(|volume| (volume.clone(), target(volume))).collect();
+    let swaps: Vec<(Volume, VolumeId)> =
+        members.map(|volume| (volume.clone(), target(volume))).collect();
     check_attach(state, &swaps)?;
     if id == to || to.is_detached() {
         return Err(Refusal::InvalidAttachTarget { id: to.clone() });
@@ -239,8 +264,9 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     let mut replaced = Vec::new();
     for (volume, to) in swaps {
         state.remove_volume(&volume.id);
-        replaced
-            .extend(state.volume(&to).cloned().map(|present| Volume { id: volume.id.clone(), ..present }));
+        replaced.extend(
+            state.volume(&to).cloned().map(|present| Volume { id: volume.id.clone(), ..present }),
+        );
         state.info(&to, "Attached", format!("attached from {}", volume.id));
         state.put_volume(Volume { id: to, ..volume });
     }
@@ -252,8 +278,8 @@ pub(super) fn attach(state: &mut State, id: &VolumeId, to: &VolumeId) -> OpResul
     Ok(Reply::Done)
 }
 
-/// Refuses to attach volumes that are in use or on a deleted node, or that would leave a task with volumes on
-/// two nodes.
+/// Refuses to attach volumes that are in use or on a deleted node, or that would leave a task with
+/// volumes on two nodes.
 fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refusal> {
     let is_swapped =
         |other: &Volume| swaps.iter().any(|(volume, to)| other.id == volume.id || other.id == *to);
@@ -271,7 +297,8 @@ fn check_attach(state: &State, swaps: &[(Volume, VolumeId)]) -> Result<(), Refus
             );
             return Err(Refusal::VolumeUnavailable { id: volume.id.clone(), why });
         }
-        let back = present.filter(|_| !volume.id.is_detached()).map(|present| (present, &volume.id));
+        let back =
+            present.filter(|_| !volume.id.is_detached()).map(|present| (present, &volume.id));
         for (arriving, name) in [(volume, to)].into_iter().chain(back) {
             let mut others = state.volumes().of_slot(&name.task).filter(|other| !is_swapped(other));
             if let Some(other) = others.find(|other| other.node != arriving.node) {

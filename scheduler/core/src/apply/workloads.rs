@@ -1,5 +1,15 @@
 //! Creates, updates, scales, restarts and deletes workloads.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::resources::MemoryBytes;
+use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
+use dray_model::update::RevisionOrigin;
+use dray_model::validate::{Violation, violations};
+use dray_model::{Node, Volume, Workload};
+
 use super::checkpoints::forget_failed;
 use super::daemons::{assign_slots, reassign_slots_of};
 use super::jobs::put_run;
@@ -11,14 +21,6 @@ use crate::place::{TaskRequirements, capacity_warning, check_capacity, rule_warn
 use crate::refusal::Refusal;
 use crate::state::State;
 use crate::{floating_ips, ingress, quota};
-use dray_model::ids::{NodeName, WorkloadName};
-use dray_model::resources::MemoryBytes;
-use dray_model::spec::{Labels, NodeLossPolicy, Template, WorkloadKind, WorkloadSpec};
-use dray_model::update::RevisionOrigin;
-use dray_model::validate::{Violation, violations};
-use dray_model::{Node, Volume, Workload};
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 pub(super) fn apply(
     state: &mut State,
@@ -36,8 +38,8 @@ pub(super) fn apply(
     let old = editable(state, name)?;
     check_same_kind(&old.spec, &spec)?;
     if old.spec.template != spec.template {
-        // Only checked for a changed template: after a rollback, the current one may request less than the
-        // volumes' size.
+        // Only checked for a changed template: after a rollback, the current one may request less
+        // than the volumes' size.
         check_sizes(state, name, &spec.template)?;
     }
     if old.labels == *labels && old.spec == spec {
@@ -53,8 +55,13 @@ pub(super) fn apply(
     Ok(reply)
 }
 
-/// Warns if the namespace's defaults change an existing container, because the manifest doesn't show that.
-fn default_limits_warning(old: &WorkloadSpec, written: &WorkloadSpec, new: &WorkloadSpec) -> Option<String> {
+/// Warns if the namespace's defaults change an existing container, because the manifest doesn't
+/// show that.
+fn default_limits_warning(
+    old: &WorkloadSpec,
+    written: &WorkloadSpec,
+    new: &WorkloadSpec,
+) -> Option<String> {
     let containers = old.template.containers.iter().zip(&written.template.containers);
     for ((old, written), new) in containers.zip(&new.template.containers) {
         let mut with_old_limits = written.resources;
@@ -106,8 +113,8 @@ pub(super) fn scale(state: &mut State, name: &WorkloadName, replicas: u32) -> Op
     update(state, old, labels, spec)
 }
 
-/// Starts a rolling restart: creates a new workload revision with the same template, which makes the planner
-/// replace all tasks.
+/// Starts a rolling restart: creates a new workload revision with the same template, which makes
+/// the planner replace all tasks.
 pub(super) fn restart(state: &mut State, name: &WorkloadName) -> OpResult {
     let old = editable(state, name)?;
     let revision = old.revision + 1;
@@ -117,8 +124,8 @@ pub(super) fn restart(state: &mut State, name: &WorkloadName) -> OpResult {
     Ok(updated(Vec::new()))
 }
 
-/// Marks a workload for deletion, which stops its tasks. Unless `volumes` is set, its volumes are kept for a
-/// future workload of the same name.
+/// Marks a workload for deletion, which stops its tasks. Unless `volumes` is set, its volumes are
+/// kept for a future workload of the same name.
 pub(super) fn delete(state: &mut State, name: &WorkloadName, volumes: bool) -> OpResult {
     let old = state.require_workload(name)?.clone();
     let discards_volumes = old.discards_volumes || volumes;
@@ -135,7 +142,9 @@ pub(super) fn delete(state: &mut State, name: &WorkloadName, volumes: bool) -> O
 pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
     let old = state.require_workload(name)?.clone();
     if !old.deleting || state.tasks_of(name).next().is_some() {
-        return Err(Refusal::Stale { what: format!("workload {name} is deleted and has no tasks") });
+        return Err(Refusal::Stale {
+            what: format!("workload {name} is deleted and has no tasks"),
+        });
     }
     state.remove_workload(name);
     forget_failed(state, name);
@@ -146,13 +155,22 @@ pub(super) fn remove(state: &mut State, name: &WorkloadName) -> OpResult {
     Ok(Reply::Done)
 }
 
-fn create(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) -> OpResult {
+fn create(
+    state: &mut State,
+    name: &WorkloadName,
+    labels: &Labels,
+    spec: &WorkloadSpec,
+) -> OpResult {
     check_feasible(state, &spec.template)?;
     network::check_name(name)?;
     let mut warnings = warnings(state, name, None, spec);
     put_new(state, name, labels, spec);
     if !spec.kind.is_job() && state.require_workload(name)?.service_ip.is_none() {
-        warnings.push("the service IP range is exhausted, so the workload has no service IP; delete others, and create it again".into());
+        warnings.push(
+            "the service IP range is exhausted, so the workload has no service IP; delete others, \
+             and create it again"
+                .into(),
+        );
     }
     Ok(Reply::Workload { change: WorkloadChange::Created, warnings })
 }
@@ -170,7 +188,12 @@ pub(super) fn check_new(
 }
 
 /// Stores a new workload at revision 1.
-pub(super) fn put_new(state: &mut State, name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) {
+pub(super) fn put_new(
+    state: &mut State,
+    name: &WorkloadName,
+    labels: &Labels,
+    spec: &WorkloadSpec,
+) {
     let workload = Workload {
         name: name.clone(),
         labels: labels.clone(),
@@ -213,8 +236,8 @@ fn describe_scale(spec: &WorkloadSpec) -> String {
     }
 }
 
-/// Whether a workload has failed or has tasks that finished for good. If so, a change of limits or restart
-/// policy creates a new revision instead of being applied in place.
+/// Whether a workload has failed or has tasks that finished for good. If so, a change of limits or
+/// restart policy creates a new revision instead of being applied in place.
 fn has_failed_or_finished(state: &State, old: &Workload) -> bool {
     if old.spec.kind.is_job() {
         return old.run().is_some_and(|run| run.failure.is_some());
@@ -272,21 +295,26 @@ fn update(state: &mut State, old: Workload, labels: Labels, spec: WorkloadSpec) 
     Ok(updated(warnings))
 }
 
-/// Returns a warning if an in-place resource increase has overcommitted any of the workload's nodes.
+/// Returns a warning if an in-place resource increase has overcommitted any of the workload's
+/// nodes.
 fn overcommit_warning(state: &State, name: &WorkloadName) -> Option<String> {
-    let nodes: BTreeSet<&NodeName> = state.tasks_of(name).filter_map(|task| task.node.as_ref()).collect();
-    let is_overfull = |node: &&Node| check_capacity(state.used(&node.name), node.info.allocatable()).is_err();
+    let nodes: BTreeSet<&NodeName> =
+        state.tasks_of(name).filter_map(|task| task.node.as_ref()).collect();
+    let is_overfull =
+        |node: &&Node| check_capacity(state.used(&node.name), node.info.allocatable()).is_err();
     let overfull = nodes.into_iter().filter_map(|node| state.node(node)).filter(is_overfull);
     let names: Vec<&str> = overfull.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "nodes are now overcommitted: {}; tasks migrate off them as soon as another node has room",
+            "nodes are now overcommitted: {}; tasks migrate off them as soon as another node has \
+             room",
             names.join(", ")
         )
     })
 }
 
-/// Refuses to change a workload's type, which would change the meaning of its existing tasks and volumes.
+/// Refuses to change a workload's type, which would change the meaning of its existing tasks and
+/// volumes.
 fn check_same_kind(old: &WorkloadSpec, new: &WorkloadSpec) -> Result<(), Refusal> {
     if old.kind == new.kind {
         return Ok(());
@@ -299,7 +327,8 @@ fn check_scales(workload: &Workload) -> Result<(), Refusal> {
     let problem = match workload.spec.kind {
         WorkloadKind::Service => return Ok(()),
         WorkloadKind::Daemon => {
-            "a daemon can't be scaled: it runs one task per eligible node; change its `nodeSelector` instead"
+            "a daemon can't be scaled: it runs one task per eligible node; change its \
+             `nodeSelector` instead"
         }
         WorkloadKind::Job | WorkloadKind::Cron => {
             "a job can't be scaled; set `job: { completions: ... }` in its manifest instead"
@@ -339,21 +368,27 @@ fn warnings(
     }
 
     if old.is_some_and(|old| old.lease != new.lease && old.lease_ms() > new.lease_ms()) {
-        warnings.push("the shorter lease applies to each task from its next placement or migration".into());
+        warnings.push(
+            "the shorter lease applies to each task from its next placement or migration".into(),
+        );
     }
     let present = state.workload(name).and_then(|workload| state.template(name, workload.revision));
     let same = present.filter(|_| old.is_some_and(|old| old.template == new.template));
     let images = new.template.images().zip(same.into_iter().flat_map(|present| present.images()));
-    let is_stale =
-        |(image, present): &(&str, &str)| state.image(image).is_some_and(|now| now.pinned() != *present);
+    let is_stale = |(image, present): &(&str, &str)| {
+        state.image(image).is_some_and(|now| now.pinned() != *present)
+    };
     for (image, _) in images.filter(is_stale).collect::<BTreeSet<_>>() {
-        warnings
-            .push(format!("image {image} has changed since this revision was created; run `clusterctl restart {name:#}` to use the new image"));
+        warnings.push(format!(
+            "image {image} has changed since this revision was created; run `clusterctl restart \
+             {name:#}` to use the new image"
+        ));
     }
     warnings
 }
 
-/// Collects warnings about volumes that a spec change leaves unused, reuses, replicates or puts at risk.
+/// Collects warnings about volumes that a spec change leaves unused, reuses, replicates or puts at
+/// risk.
 fn volume_warnings(
     state: &State,
     name: &WorkloadName,
@@ -364,10 +399,12 @@ fn volume_warnings(
     let mut warnings = Vec::new();
     if let Some(kept) = volumes_of(state, name, new.replicas..before, |_| true) {
         warnings.push(format!(
-            "keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer need"
+            "keeping unused {kept}; run `clusterctl delete volume` to delete data you no longer \
+             need"
         ));
     }
-    let mounted = |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
+    let mounted =
+        |volume: &Volume| new.template.volumes().any(|wanted| wanted.name == volume.id.name);
     if let Some(found) = volumes_of(state, name, before..new.replicas, mounted) {
         warnings.push(format!("reusing existing data in {found}"));
     }
@@ -382,23 +419,25 @@ fn volume_warnings(
         new.template.volumes().find(|volume| changed && is_replicated && volume.replicas < 2)
     {
         warnings.push(format!(
-            "volume {} is also replicated, because all volumes of a task form one consistency group",
+            "volume {} is also replicated, because all volumes of a task form one consistency \
+             group",
             single.name
         ));
     }
     let has_single = new.template.has_volumes() && !is_replicated;
     if policy_changed && has_single && new.on_node_loss == Some(NodeLossPolicy::Restart) {
         warnings.push(
-            "with `onNodeLoss: restart`, a task whose node is lost beyond its lease restarts on another node with empty \
-             volumes; its old data stays on the lost node (see `clusterctl get volumes`)"
+            "with `onNodeLoss: restart`, a task whose node is lost beyond its lease restarts on \
+             another node with empty volumes; its old data stays on the lost node (see \
+             `clusterctl get volumes`)"
                 .into(),
         );
     }
     warnings
 }
 
-/// Formats, for a message, the matching volumes of the workload's tasks whose ordinals are in `slots`: the
-/// first three, and a count of the rest.
+/// Formats, for a message, the matching volumes of the workload's tasks whose ordinals are in
+/// `slots`: the first three, and a count of the rest.
 fn volumes_of(
     state: &State,
     name: &WorkloadName,
@@ -408,7 +447,9 @@ fn volumes_of(
     let volumes: Vec<String> = state
         .volumes()
         .of_workload(name)
-        .filter(|volume| slots.contains(&volume.id.task.slot) && !volume.id.is_detached() && is_meant(volume))
+        .filter(|volume| {
+            slots.contains(&volume.id.task.slot) && !volume.id.is_detached() && is_meant(volume)
+        })
         .map(|volume| volume.id.to_string())
         .collect();
     let named = volumes.iter().take(3).cloned().collect::<Vec<_>>().join(", ");
@@ -419,13 +460,15 @@ fn volumes_of(
     }
 }
 
-/// Refuses a template that would shrink existing volumes, because a mounted file system can't shrink.
+/// Refuses a template that would shrink existing volumes, because a mounted file system can't
+/// shrink.
 fn check_sizes(state: &State, name: &WorkloadName, template: &Template) -> Result<(), Refusal> {
     let theirs: Vec<&Volume> = state.volumes().of_workload(name).collect();
     let mut violations = Vec::new();
     for (field, wanted) in template.volume_fields() {
-        let larger =
-            theirs.iter().find(|volume| volume.id.name == wanted.name && volume.size_bytes > wanted.size.0);
+        let larger = theirs
+            .iter()
+            .find(|volume| volume.id.name == wanted.name && volume.size_bytes > wanted.size.0);
         if let Some(volume) = larger {
             let problem = format!(
                 "{} is less than the current size of volume {} ({}); volumes can't shrink",
@@ -446,11 +489,15 @@ fn check_fields(name: &WorkloadName, labels: &Labels, spec: &WorkloadSpec) -> Re
 /// Returns a copy of a workload that a user may change, because it isn't being deleted.
 pub(super) fn editable(state: &State, name: &WorkloadName) -> Result<Workload, Refusal> {
     let workload = state.require_workload(name)?;
-    if workload.deleting { Err(Refusal::BeingDeleted { name: name.clone() }) } else { Ok(workload.clone()) }
+    if workload.deleting {
+        Err(Refusal::BeingDeleted { name: name.clone() })
+    } else {
+        Ok(workload.clone())
+    }
 }
 
-/// Refuses a task template that couldn't run on any node. In a cluster without nodes, the checks for
-/// container images and node capacity are skipped and the tasks stay pending.
+/// Refuses a task template that couldn't run on any node. In a cluster without nodes, the checks
+/// for container images and node capacity are skipped and the tasks stay pending.
 pub(super) fn check_feasible(state: &State, template: &Template) -> Result<(), Refusal> {
     secret_checks::check_sources(state, template)?;
     if state.nodes().is_empty() {
@@ -462,7 +509,8 @@ pub(super) fn check_feasible(state: &State, template: &Template) -> Result<(), R
 
 /// Refuses a container image that no node has, because nodes don't pull images on their own.
 fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
-    let Some((i, image)) = template.images().enumerate().find(|(_, image)| state.image(image).is_none())
+    let Some((i, image)) =
+        template.images().enumerate().find(|(_, image)| state.image(image).is_none())
     else {
         return Ok(());
     };
@@ -470,8 +518,8 @@ fn check_image(state: &State, template: &Template) -> Result<(), Refusal> {
     let known: Vec<&str> = known.map(|image| image.reference.as_str()).take(5).collect();
     let known = if known.is_empty() { "none".into() } else { known.join(", ") };
     let problem = format!(
-        "image {image:?} not found on any node; import it with `clusterctl image import FILE` (create FILE with \
-         `docker save {image} -o FILE`); available images: {known}"
+        "image {image:?} not found on any node; import it with `clusterctl image import FILE` \
+         (create FILE with `docker save {image} -o FILE`); available images: {known}"
     );
     Err(Refusal::invalid(format!("{}.image", template.container_path(i)), problem))
 }

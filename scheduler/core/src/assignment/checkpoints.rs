@@ -1,16 +1,20 @@
 //! Computes which checkpoints each node must take, and which checkpoint files it must keep.
 
-use crate::checkpoints::desired_holders;
-use crate::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::{Checkpoint, CheckpointPhase};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// The checkpoints that each node must take or keep. Computed for all nodes at once because incremental
-/// checkpoints depend on their base checkpoints.
+use crate::checkpoints::desired_holders;
+use crate::state::State;
+
+/// The checkpoints that each node must take or keep. Computed for all nodes at once because
+/// incremental checkpoints depend on their base checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CheckpointAssignments(BTreeMap<NodeName, BTreeMap<CheckpointName, CheckpointAssignment>>);
+pub struct CheckpointAssignments(
+    BTreeMap<NodeName, BTreeMap<CheckpointName, CheckpointAssignment>>,
+);
 
 impl CheckpointAssignments {
     /// Computes from the replicated state which checkpoints each node must take or keep.
@@ -20,7 +24,8 @@ impl CheckpointAssignments {
         for checkpoint in state.checkpoints().values() {
             let readers = keepers.get(&checkpoint.name);
             let taker = std::iter::once(&checkpoint.node);
-            let nodes: BTreeSet<&NodeName> = readers.into_iter().flatten().copied().chain(taker).collect();
+            let nodes: BTreeSet<&NodeName> =
+                readers.into_iter().flatten().copied().chain(taker).collect();
             let assignment = |action| CheckpointAssignment {
                 checkpoint: checkpoint.name.clone(),
                 subject: checkpoint.subject.clone(),
@@ -39,7 +44,10 @@ impl CheckpointAssignments {
     }
 
     /// The checkpoints that one node must take or keep.
-    pub(super) fn of_node(&self, node: &NodeName) -> BTreeMap<CheckpointName, CheckpointAssignment> {
+    pub(super) fn of_node(
+        &self,
+        node: &NodeName,
+    ) -> BTreeMap<CheckpointName, CheckpointAssignment> {
         self.0.get(node).cloned().unwrap_or_default()
     }
 
@@ -65,9 +73,9 @@ fn action_for(
             params: checkpoint.params,
             deadline_ms: checkpoint.deadline_ms,
         }),
-        CheckpointPhase::Ready => {
-            keepers?.contains(node).then_some(CheckpointAction::Keep { file: checkpoint.file.clone()? })
-        }
+        CheckpointPhase::Ready => keepers?
+            .contains(node)
+            .then_some(CheckpointAction::Keep { file: checkpoint.file.clone()? }),
         CheckpointPhase::Failed => None,
     }
 }
@@ -77,8 +85,8 @@ fn addresses(state: &State, checkpoint: &Checkpoint) -> Vec<std::net::SocketAddr
     holders.map(|node| node.info.peer_address).collect()
 }
 
-/// The nodes that must keep each checkpoint file: those chosen to hold it, plus those that still hold it and
-/// haven't been allowed to delete it yet.
+/// The nodes that must keep each checkpoint file: those chosen to hold it, plus those that still
+/// hold it and haven't been allowed to delete it yet.
 fn keepers(state: &State) -> BTreeMap<&CheckpointName, BTreeSet<&NodeName>> {
     let mut keepers = desired_holders(state);
     for (name, nodes) in &mut keepers {

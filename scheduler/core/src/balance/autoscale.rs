@@ -1,32 +1,35 @@
 //! Scales services by their CPU usage, with the formula of Kubernetes' HorizontalPodAutoscaler:
 //! `replicas = ceil(total usage / target)`, unless the mean usage is within 10% of the target.
 
+use std::collections::BTreeMap;
+
+use dray_model::placement::Autoscaling;
+use dray_model::usage::millis;
+use dray_model::{Task, Workload, WorkloadName};
+
 use super::relief::cores;
 use crate::command::Op;
 use crate::load::ClusterLoad;
 use crate::state::State;
-use dray_model::placement::Autoscaling;
-use dray_model::usage::millis;
-use dray_model::{Task, Workload, WorkloadName};
-use std::collections::BTreeMap;
 
-/// How long a task must be ready before its CPU usage counts for autoscaling. Until then, the 30-second usage
-/// window includes its startup.
+/// How long a task must be ready before its CPU usage counts for autoscaling. Until then, the
+/// 30-second usage window includes its startup.
 const WARM_UP_MS: u64 = 60_000;
-/// Time since its start after which a task's CPU usage counts for autoscaling, even if overload makes its
-/// readiness flap.
+/// Time since its start after which a task's CPU usage counts for autoscaling, even if overload
+/// makes its readiness flap.
 const STARTUP_MAX_MS: u64 = 300_000;
-/// Cap on one task's CPU usage, as a multiple of the autoscaling target, so that one runaway task or
-/// malicious node can't scale a service on its own.
+/// Cap on one task's CPU usage, as a multiple of the autoscaling target, so that one runaway task
+/// or malicious node can't scale a service on its own.
 const TASK_USAGE_FACTOR_MAX: u64 = 4;
 /// How far the mean CPU usage may deviate from the autoscaling target without scaling, in percent.
 const TOLERANCE_PERCENT: u64 = 10;
 
-/// Autoscaler state: tracks each workload's scale-down delay. The delay restarts when the leader changes.
+/// Autoscaler state: tracks each workload's scale-down delay. The delay restarts when the leader
+/// changes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Autoscaler {
-    /// For each workload waiting to scale down: when the delay started, and the highest desired replica count
-    /// since.
+    /// For each workload waiting to scale down: when the delay started, and the highest desired
+    /// replica count since.
     scale_downs: BTreeMap<WorkloadName, (u64, u32)>,
 }
 
@@ -39,16 +42,21 @@ impl Autoscaler {
             let usage = warm_usage(state, loads, workload, now_ms);
             let present = workload.spec.replicas;
             let is_above = present > policy.max_replicas;
-            let mut replicas =
-                policy.clamp(if is_above { present } else { desired_replicas(policy, present, &usage) });
+            let mut replicas = policy.clamp(if is_above {
+                present
+            } else {
+                desired_replicas(policy, present, &usage)
+            });
             // New tasks distort the usage, but surplus tasks may be what an update waits for.
             if workload.rollout.is_some() {
                 replicas = replicas.min(present);
             }
             if replicas < present && !is_above {
-                let (since_ms, most) = was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
+                let (since_ms, most) =
+                    was_low.get(&workload.name).copied().unwrap_or((now_ms, replicas));
                 replicas = replicas.max(most).min(present);
-                if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis() {
+                if u128::from(now_ms.saturating_sub(since_ms)) < policy.scale_down_delay.as_millis()
+                {
                     self.scale_downs.insert(workload.name.clone(), (since_ms, replicas));
                     continue;
                 }
@@ -66,7 +74,8 @@ impl Autoscaler {
                 };
                 let tasks = if count == 1 { "task uses" } else { "tasks use" };
                 let reason = format!(
-                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} (target: {target} per task)"
+                    "from {present} to {replicas} replicas{bound}: {count} {tasks} {total} \
+                     (target: {target} per task)"
                 );
                 let name = workload.name.clone();
                 let etag = workload.etag.clone();
@@ -77,21 +86,29 @@ impl Autoscaler {
     }
 }
 
-/// Returns the CPU usage, in millicores, of each task that has been ready, and is measured and warmed up.
+/// Returns the CPU usage, in millicores, of each task that has been ready, and is measured and
+/// warmed up.
 fn warm_usage(state: &State, loads: &ClusterLoad, workload: &Workload, now_ms: u64) -> Vec<u64> {
     let is_warm = |task: &&Task| {
         let seen = &task.observed;
         let started_ms = seen.last_exit.map_or(0, |exit| exit.at_ms).max(seen.since_ms);
-        let warm_ms =
-            seen.last_transition_ms.saturating_add(WARM_UP_MS).min(started_ms.saturating_add(STARTUP_MAX_MS));
+        let warm_ms = seen
+            .last_transition_ms
+            .saturating_add(WARM_UP_MS)
+            .min(started_ms.saturating_add(STARTUP_MAX_MS));
         seen.has_been_ready() && !seen.paused && now_ms >= warm_ms
     };
-    let measured = state.desired_tasks_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
-    measured.filter(|task| task.span_ms >= WARM_UP_MS / 2).map(|task| millis(task.demand.cpu[0])).collect()
+    let measured =
+        state.desired_tasks_of(workload).filter(is_warm).filter_map(|task| loads.task(&task.id));
+    measured
+        .filter(|task| task.span_ms >= WARM_UP_MS / 2)
+        .map(|task| millis(task.demand.cpu[0]))
+        .collect()
 }
 
-/// Computes the desired replica count. Tasks without metrics count as idle when scaling up, and as at the
-/// target when scaling down. One step at most doubles the count or adds four replicas, whichever is more.
+/// Computes the desired replica count. Tasks without metrics count as idle when scaling up, and as
+/// at the target when scaling down. One step at most doubles the count or adds four replicas,
+/// whichever is more.
 fn desired_replicas(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
     let target = u128::from(policy.target_cpu.0.max(1));
     let cap = policy.target_cpu.0.saturating_mul(TASK_USAGE_FACTOR_MAX);
@@ -110,9 +127,11 @@ fn desired_replicas(policy: &Autoscaling, replicas: u32, usage: &[u64]) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use dray_model::CpuMillis;
     use std::time::Duration;
+
+    use dray_model::CpuMillis;
+
+    use super::*;
 
     #[test]
     fn replicas_follow_usage() {

@@ -1,25 +1,27 @@
 //! Frees capacity for pending tasks: by migrating other tasks if possible, otherwise by preempting
 //! lower-priority tasks.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use dray_model::{Node, Task};
+
 use super::planner::{Planner, SEARCH_BUDGET};
 use super::rules::evict;
 use crate::command::Preemption;
 use crate::place::room::{DISPLACED_MAX, displaceable, shortfall};
 use crate::place::{Constraints, Horizon};
 use crate::plan::{by_priority, tasks_to_place};
-use dray_model::{Node, Task};
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 /// Maximum number of pending tasks examined in one balancing round, both per workload and in total.
 const PENDING_TASKS_MAX: usize = 16;
 /// Number of candidate nodes tried for one pending task.
 const NODES_TRIED: usize = 8;
-/// How long a task must be pending before it preempts others. A node may recover or a migration become
-/// possible in the meantime.
+/// How long a task must be pending before it preempts others. A node may recover or a migration
+/// become possible in the meantime.
 const PREEMPTION_DELAY_MS: u64 = 20_000;
-/// How long a task must be pending before it preempts others, if one balancing round can't try all candidate
-/// nodes.
+/// How long a task must be pending before it preempts others, if one balancing round can't try all
+/// candidate nodes.
 pub(super) const PREEMPTION_DELAY_MAX_MS: u64 = 60_000;
 
 pub(super) fn free_capacity(planner: &mut Planner<'_>) {
@@ -54,8 +56,8 @@ pub(super) fn free_capacity(planner: &mut Planner<'_>) {
     }
 }
 
-/// Makes room for a pending task by preempting others, unless a migration that the balancer would normally
-/// defer achieves the same. Any migration is preferable to a preemption.
+/// Makes room for a pending task by preempting others, unless a migration that the balancer would
+/// normally defer achieves the same. Any migration is preferable to a preemption.
 fn migrate_or_preempt<'a>(
     planner: &mut Planner<'a>,
     pending: &Task,
@@ -70,7 +72,8 @@ fn migrate_or_preempt<'a>(
         *planner = preempting;
         return;
     }
-    let mut added = migrating.touched.difference(&planner.touched).filter_map(|id| planner.state.task(id));
+    let mut added =
+        migrating.touched.difference(&planner.touched).filter_map(|id| planner.state.task(id));
     if added.all(|task| task.migration_history.urgent_retry_ms() <= Some(planner.now_ms)) {
         (migrating.is_last_resort, migrating.search_budget) =
             (false, planner.search_budget.min(migrating.search_budget));
@@ -78,8 +81,8 @@ fn migrate_or_preempt<'a>(
     }
 }
 
-/// Returns the pending tasks that fit on no node, even after planned departures. Of tasks with identical
-/// requirements, only the first is included.
+/// Returns the pending tasks that fit on no node, even after planned departures. Of tasks with
+/// identical requirements, only the first is included.
 fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constraints)> {
     let state = planner.state;
     let snapshot = &mut planner.snapshot;
@@ -96,8 +99,10 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
             if constraints.reserve_nominated(snapshot, task).is_some() {
                 continue;
             }
-            let fits =
-                state.nodes().values().any(|node| constraints.check(snapshot, node, Horizon::Now).is_ok());
+            let fits = state
+                .nodes()
+                .values()
+                .any(|node| constraints.check(snapshot, node, Horizon::Now).is_ok());
             if !fits && constraints.reserve_after_departures(snapshot).is_some() {
                 continue;
             }
@@ -108,14 +113,15 @@ fn unschedulable_tasks<'a>(planner: &mut Planner<'a>) -> Vec<(&'a Task, Constrai
     stuck
 }
 
-/// Returns the nodes where the pending task would fit if other tasks left, those with the smallest share of
-/// reserved capacity first.
+/// Returns the nodes where the pending task would fit if other tasks left, those with the smallest
+/// share of reserved capacity first.
 fn candidate_nodes<'a>(planner: &mut Planner<'a>, constraints: &Constraints) -> Vec<&'a Node> {
     let snapshot = &planner.snapshot;
     let is_large_enough = |node: &Node| {
         let offered = &node.info.capabilities.counted;
         let has = |(name, amount)| offered.get(name).unwrap_or(&0) >= amount;
-        constraints.needs.amounts.fits(node.info.allocatable()) && constraints.needs.counted.iter().all(has)
+        constraints.needs.amounts.fits(node.info.allocatable())
+            && constraints.needs.counted.iter().all(has)
     };
     let is_crowded = |node: &&Node| {
         let blocker = constraints.check(snapshot, node, Horizon::AfterDepartures).err();
@@ -142,15 +148,18 @@ fn fit_by_migration<'a>(
     let (first, rest) = nodes.split_at(nodes.len().min(NODES_TRIED / 2));
     let rest = planner.rotated(rest.to_vec(), NODES_TRIED / 2);
     first.iter().chain(&rest).take(NODES_TRIED).any(|node| {
-        let reason =
-            format!("capacity: {} is pending and fits on {} without this task", pending.id, node.name);
-        let migrate = |trial: &mut Planner<'a>, task| !trial.is_done() && evict(trial, task, &reason).is_ok();
+        let reason = format!(
+            "capacity: {} is pending and fits on {} without this task",
+            pending.id, node.name
+        );
+        let migrate =
+            |trial: &mut Planner<'a>, task| !trial.is_done() && evict(trial, task, &reason).is_ok();
         planner.attempt(|trial| vacate(trial, constraints, node, migrate))
     })
 }
 
-/// Returns the balancing plan extended by one preemption for the pending task, on the node where the
-/// preempted tasks have the lowest priority and, on a tie, are fewest.
+/// Returns the balancing plan extended by one preemption for the pending task, on the node where
+/// the preempted tasks have the lowest priority and, on a tie, are fewest.
 fn with_preemption<'a>(
     planner: &Planner<'a>,
     pending: &Task,
@@ -164,8 +173,8 @@ fn with_preemption<'a>(
     }
     let is_preemptible = |task: &Task| {
         // A victim with volumes would restart on the same node, regardless of anti-affinity.
-        let comes_back =
-            constraints.avoids(&task.id.workload) && state.carried_volumes(&task.id).next().is_some();
+        let comes_back = constraints.avoids(&task.id.workload)
+            && state.carried_volumes(&task.id).next().is_some();
         state.priority_of(task) < own
             && task.migration.is_none()
             && !state.is_daemon_task(task)
@@ -175,8 +184,9 @@ fn with_preemption<'a>(
         let mut trial = planner.clone();
         let mut victims = Vec::new();
         let fits = vacate(&mut trial, constraints, node, |trial, task| {
-            let stops =
-                is_preemptible(task) && state.priority_of(task) <= ceiling && trial.budgets.take(task);
+            let stops = is_preemptible(task)
+                && state.priority_of(task) <= ceiling
+                && trial.budgets.take(task);
             if stops {
                 trial.touched.insert(&task.id);
                 trial.snapshot.remove(task);
@@ -198,7 +208,11 @@ fn with_preemption<'a>(
     let trials = hopeful.take(8 * NODES_TRIED).filter_map(on_node).take(NODES_TRIED);
     let (_, victims, node, mut trial) =
         trials.min_by_key(|(ceiling, victims, ..)| (*ceiling, victims.len()))?;
-    trial.plan.preemptions.push(Preemption { pending: pending.id.clone(), node: node.name.clone(), victims });
+    trial.plan.preemptions.push(Preemption {
+        pending: pending.id.clone(),
+        node: node.name.clone(),
+        victims,
+    });
     Some(trial)
 }
 
@@ -210,7 +224,8 @@ fn vacate<'a>(
     mut remove: impl FnMut(&mut Planner<'a>, &'a Task) -> bool,
 ) -> bool {
     for removed in 0..=DISPLACED_MAX {
-        let Err(blocker) = constraints.check(&planner.snapshot, node, Horizon::AfterDepartures) else {
+        let Err(blocker) = constraints.check(&planner.snapshot, node, Horizon::AfterDepartures)
+        else {
             constraints.reserve(&mut planner.snapshot, &node.name);
             return removed > 0;
         };

@@ -1,5 +1,11 @@
 //! Builds the output of `clusterctl why` from the same plan that the balancer acts on.
 
+use std::cmp::Reverse;
+
+use dray_model::balancer::BalancerMode;
+use dray_model::usage::UsageHistory;
+use dray_model::{CpuMillis, MemoryBytes, Node, Quantities, Task};
+
 use super::capacity::PREEMPTION_DELAY_MAX_MS;
 use super::planner::Planner;
 use super::relief::{cores, explain_no_relief, percent};
@@ -10,10 +16,6 @@ use crate::load::{ClusterLoad, NodeLoad, TaskLoad};
 use crate::place::mebibytes;
 use crate::place::waiting::reason;
 use crate::state::State;
-use dray_model::balancer::BalancerMode;
-use dray_model::usage::UsageHistory;
-use dray_model::{CpuMillis, MemoryBytes, Node, Quantities, Task};
-use std::cmp::Reverse;
 
 /// One line of `clusterctl why` output: a one-word topic and its text.
 pub type Explanation = (&'static str, String);
@@ -23,8 +25,8 @@ const TASKS_EXPLAINED: usize = 5;
 /// Minimum usage history required to recommend resource requests.
 const RECOMMENDATION_MIN_MS: u64 = 600_000;
 
-/// Recommends resource requests that cover a task's typical peak usage plus 15%, the margin of Kubernetes'
-/// VerticalPodAutoscaler.
+/// Recommends resource requests that cover a task's typical peak usage plus 15%, the margin of
+/// Kubernetes' VerticalPodAutoscaler.
 pub fn recommended_requests(history: &UsageHistory) -> Option<Quantities> {
     let with_margin =
         |amount: u64, unit: u64| (amount.saturating_mul(115) / 100).max(1).div_ceil(unit) * unit;
@@ -36,19 +38,35 @@ pub fn recommended_requests(history: &UsageHistory) -> Option<Quantities> {
 }
 
 /// Explains a task's placement, and why the balancer will or won't migrate it.
-pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64) -> Vec<Explanation> {
+pub fn explain_task(
+    state: &State,
+    loads: &ClusterLoad,
+    task: &Task,
+    now_ms: u64,
+) -> Vec<Explanation> {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let node = state.node_of(task).filter(|_| !state.is_vacant(task));
     let mut all: Vec<Explanation> = placement_history(state, task).collect();
     match node {
         None => {
-            let later =
-                || run_passes(state, loads, now_ms + PREEMPTION_DELAY_MAX_MS, RebalanceTrigger::Automatic);
+            let later = || {
+                run_passes(
+                    state,
+                    loads,
+                    now_ms + PREEMPTION_DELAY_MAX_MS,
+                    RebalanceTrigger::Automatic,
+                )
+            };
             let remedy = remedy(&planner, task)
                 .or_else(|| {
-                    Some(format!("{}, unless capacity is freed within a minute", remedy(&later(), task)?))
+                    Some(format!(
+                        "{}, unless capacity is freed within a minute",
+                        remedy(&later(), task)?
+                    ))
                 })
-                .unwrap_or_else(|| "no further migration or preemption would make the task fit".into());
+                .unwrap_or_else(|| {
+                    "no further migration or preemption would make the task fit".into()
+                });
             all.extend([("Pending", reason(state, task)), ("Capacity", remedy)]);
         }
         Some(node) if !node.is_responsive() => all.push(("Unknown", reason(state, task))),
@@ -58,7 +76,10 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
                 let memory = mebibytes(demand.memory_bytes).0 >> 20;
                 all.push(("Usage", format!("{cpu}, {memory} MiB of memory")));
             }
-            all.push(("Node", format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name)))));
+            all.push((
+                "Node",
+                format!("{}: {}", node.name, describe(&planner, loads.nodes.get(&node.name))),
+            ));
             all.extend(failing_probes(state, node));
             all.push(verdict(&mut planner, task, node));
         }
@@ -68,11 +89,19 @@ pub fn explain_task(state: &State, loads: &ClusterLoad, task: &Task, now_ms: u64
 }
 
 fn failing_probes(state: &State, node: &Node) -> Vec<Explanation> {
-    state.faults_of(node).map(|(probe, fault)| ("Failing", format!("{probe}: {}", fault.message))).collect()
+    state
+        .faults_of(node)
+        .map(|(probe, fault)| ("Failing", format!("{probe}: {}", fault.message)))
+        .collect()
 }
 
 /// Explains a node's load, and the balancer's decision for each of its busiest tasks.
-pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64) -> Vec<Explanation> {
+pub fn explain_node(
+    state: &State,
+    loads: &ClusterLoad,
+    node: &Node,
+    now_ms: u64,
+) -> Vec<Explanation> {
     let mut planner = run_passes(state, loads, now_ms, RebalanceTrigger::Automatic);
     let mut all = vec![("Load", describe(&planner, loads.nodes.get(&node.name)))];
     let closed = [
@@ -88,31 +117,45 @@ pub fn explain_node(state: &State, loads: &ClusterLoad, node: &Node, now_ms: u64
         all.push(("Taint", format!("accepts only tasks that tolerate {taint}")));
     }
     let arriving = planner.plan.migrations.iter().filter(|planned| planned.target == node.name);
-    all.extend(arriving.map(|planned| ("Incoming", format!("{}; {}", planned.task, planned.reason))));
+    all.extend(
+        arriving.map(|planned| ("Incoming", format!("{}; {}", planned.task, planned.reason))),
+    );
     let mut tasks: Vec<&Task> =
         state.tasks_on(&node.name).filter(|task| loads.task(&task.id).is_some()).collect();
     tasks.sort_by_cached_key(|task| Reverse(planner.snapshot.demand(task).cpu[0].to_bits()));
     for task in tasks.into_iter().take(TASKS_EXPLAINED) {
         let (topic, text) = verdict(&mut planner, task, node);
-        all.push((topic, format!("{} ({}): {text}", task.id, cores(planner.snapshot.demand(task).cpu[0]))));
+        all.push((
+            topic,
+            format!("{} ({}): {text}", task.id, cores(planner.snapshot.demand(task).cpu[0])),
+        ));
     }
     all.extend(caveat(&planner));
     all
 }
 
-/// Returns the event that put a task on its node, and any later preemptions and the latest aborted migration.
-fn placement_history<'a>(state: &'a State, task: &Task) -> impl Iterator<Item = Explanation> + use<'a> {
+/// Returns the event that put a task on its node, and any later preemptions and the latest aborted
+/// migration.
+fn placement_history<'a>(
+    state: &'a State,
+    task: &Task,
+) -> impl Iterator<Item = Explanation> + use<'a> {
     let object = format!("task/{}", task.id);
     let mut found = Vec::new();
     let events = state.events().iter().rev();
     for event in events.filter(|event| event.object == object && event.at_ms >= task.created_ms) {
         match event.reason.as_str() {
-            "MigrationAborted" if found.is_empty() => found.push(("Aborted", event.message.clone())),
+            "MigrationAborted" if found.is_empty() => {
+                found.push(("Aborted", event.message.clone()))
+            }
             "Preempted" => found.push(("Preempted", event.message.clone())),
             "Migrated" => found.push(("Migrated", event.message.clone())),
             "Placed" => found.push((
                 "Placed",
-                format!("{}: the best feasible node by placement rules, spread and load", event.message),
+                format!(
+                    "{}: the best feasible node by placement rules, spread and load",
+                    event.message
+                ),
             )),
             _ => {}
         }
@@ -131,18 +174,25 @@ fn describe(planner: &Planner<'_>, load: Option<&NodeLoad>) -> String {
     let cost = cores(load.cost());
     let least = cores(planner.min_price(load.cores));
     format!(
-        "CPU demand {cpu} (average {usual}), memory {memory}; contention cost {cost}, minimum migration cost {least}"
+        "CPU demand {cpu} (average {usual}), memory {memory}; contention cost {cost}, minimum \
+         migration cost {least}"
     )
 }
 
 fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explanation {
     if let Some(migration) = task.migration.and_then(|id| planner.state.migration(id)) {
-        return ("Migrating", format!("to {} ({}); {}", migration.target, migration.id, migration.reason));
+        return (
+            "Migrating",
+            format!("to {} ({}); {}", migration.target, migration.id, migration.reason),
+        );
     }
     let planned = planner.plan.migrations.iter().find(|one| one.task == task.id);
     if let Some(PlannedMigration { target, reason, .. }) = planned {
         let freeze_ms = expected_freeze_ms(task);
-        return ("Planned", format!("migration to {target} (expected freeze time {freeze_ms} ms); {reason}"));
+        return (
+            "Planned",
+            format!("migration to {target} (expected freeze time {freeze_ms} ms); {reason}"),
+        );
     }
     let why = match (check_current_node(planner, task, node), planner.check_migratable(task)) {
         (Err(broken), _) => {
@@ -160,30 +210,40 @@ fn verdict<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &Node) -> Explan
 /// Describes the planned migrations and preemptions that would make a pending task fit.
 fn remedy(planner: &Planner<'_>, task: &Task) -> Option<String> {
     let mention = format!("capacity: {} ", task.id);
-    let migrations = planner.plan.migrations.iter().filter(|planned| planned.reason.starts_with(&mention));
-    let migrations = migrations.map(|planned| format!("{} migrates to {}", planned.task, planned.target));
-    let preemptions = planner.plan.preemptions.iter().filter(|preemption| preemption.pending == task.id);
-    let stops =
-        preemptions.flat_map(|preemption| &preemption.victims).map(|victim| format!("{victim} is preempted"));
+    let migrations =
+        planner.plan.migrations.iter().filter(|planned| planned.reason.starts_with(&mention));
+    let migrations =
+        migrations.map(|planned| format!("{} migrates to {}", planned.task, planned.target));
+    let preemptions =
+        planner.plan.preemptions.iter().filter(|preemption| preemption.pending == task.id);
+    let stops = preemptions
+        .flat_map(|preemption| &preemption.victims)
+        .map(|victim| format!("{victim} is preempted"));
     let steps: Vec<String> = migrations.chain(stops).collect();
     (!steps.is_empty()).then(|| format!("the task will fit once {}", steps.join(" and ")))
 }
 
-/// Returns a note for `clusterctl why` on how the balancer's mode or its configured quiet hours restrict
-/// migrations.
+/// Returns a note for `clusterctl why` on how the balancer's mode or its configured quiet hours
+/// restrict migrations.
 fn caveat(planner: &Planner<'_>) -> Option<Explanation> {
     let mode = planner.state.balancer().mode;
     match (mode.migrates(), planner.is_quiet) {
-        (false, _) => {
-            Some(("Balancer", format!("mode is `{mode}`: only `clusterctl rebalance` starts migrations")))
-        }
+        (false, _) => Some((
+            "Balancer",
+            format!("mode is `{mode}`: only `clusterctl rebalance` starts migrations"),
+        )),
         (true, true) => {
-            let why = if planner.state.open_maintenance().is_some() { "maintenance" } else { "quiet hours" };
+            let why = if planner.state.open_maintenance().is_some() {
+                "maintenance"
+            } else {
+                "quiet hours"
+            };
             Some(("Balancer", format!("{why}: no migrations for CPU contention or spread")))
         }
         (true, false) => (mode == BalancerMode::Consolidate).then(|| {
-            let text = "consolidation empties a node once all its tasks can migrate and have 5 min of metrics, \
-            if the other nodes could run everything even after losing the largest of them";
+            let text = "consolidation empties a node once all its tasks can migrate and have 5 \
+                        min of metrics, if the other nodes could run everything even after losing \
+                        the largest of them";
             ("Balancer", text.into())
         }),
     }

@@ -1,5 +1,14 @@
-//! State shared by all passes of the load balancer: which tasks may migrate, to which nodes, at what
-//! estimated cost (the *price*), and how many nodes each pass may examine (the *search budget*).
+//! State shared by all passes of the load balancer: which tasks may migrate, to which nodes, at
+//! what estimated cost (the *price*), and how many nodes each pass may examine (the *search
+//! budget*).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::balancer::BalancerSettings;
+use dray_model::ids::{NodeName, TaskId, WorkloadName};
+use dray_model::migration::DirtyTracking;
+use dray_model::spec::MigrationMode;
+use dray_model::{MigrationPhase, Node, Task};
 
 use super::{BalancePlan, MIGRATIONS_MAX, RebalanceTrigger};
 use crate::command::PlannedMigration;
@@ -8,42 +17,37 @@ use crate::load::ClusterLoad;
 use crate::outcome::BlockedTask;
 use crate::place::{
     ClusterSnapshot, Constraints, Horizon, LinkRates, MigrationRequest, Ranking, best_tracking,
-    check_affinity, check_preflight, check_selector, check_taints, migration_constraints, transfer_time,
+    check_affinity, check_preflight, check_selector, check_taints, migration_constraints,
+    transfer_time,
 };
 use crate::state::State;
-use dray_model::balancer::BalancerSettings;
-use dray_model::ids::{NodeName, TaskId, WorkloadName};
-use dray_model::migration::DirtyTracking;
-use dray_model::spec::MigrationMode;
-use dray_model::{MigrationPhase, Node, Task};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of planned or in-progress migrations per node. The balancer waits to see their effect
-/// before it plans more.
+/// Maximum number of planned or in-progress migrations per node. The balancer waits to see their
+/// effect before it plans more.
 const MIGRATIONS_PER_NODE_MAX: u32 = 4;
-/// Number of nodes that one pass of the balancer may examine. Bounds the duration of a balancing round in a
-/// large cluster.
+/// Number of nodes that one pass of the balancer may examine. Bounds the duration of a balancing
+/// round in a large cluster.
 pub(super) const SEARCH_BUDGET: usize = 15_000;
 /// Maximum number of tasks reported to the user as worth migrating but unable to migrate.
 const BLOCKED_MAX: usize = 10;
 
-/// Payback period: the CPU contention that a migration saves must outweigh the migration's own cost within
-/// this many seconds.
+/// Payback period: the CPU contention that a migration saves must outweigh the migration's own cost
+/// within this many seconds.
 const PAYBACK_S: f32 = 600.0;
-/// Base cost that the balancer assumes for any migration, in core-seconds. More is added per second of freeze
-/// time and per GiB of memory.
+/// Base cost that the balancer assumes for any migration, in core-seconds. More is added per second
+/// of freeze time and per GiB of memory.
 const FIXED_PRICE: f32 = 34.0;
 const PRICE_PER_FROZEN_S: f32 = 10.0;
 const PRICE_PER_GIB: f32 = 5.0;
 /// Sending and storing a volume keeps about one core busy.
 const PRICE_PER_COPYING_S: f32 = 1.0;
-/// Core count below which a migration's assumed cost scales down with node size. Otherwise contention on a
-/// small node could never outweigh that cost.
+/// Core count below which a migration's assumed cost scales down with node size. Otherwise
+/// contention on a small node could never outweigh that cost.
 const FULL_PRICE_CORES: f32 = 4.0;
 /// Freeze time assumed for a task that has never migrated.
 const DEFAULT_FREEZE_MS: u64 = 100;
-/// Number of recent migrations at which the balancer stops migrating a task for any reason. Bounds the churn
-/// from flapping labels or a malicious node.
+/// Number of recent migrations at which the balancer stops migrating a task for any reason. Bounds
+/// the churn from flapping labels or a malicious node.
 const RECENT_MIGRATIONS_MAX: f32 = 6.0;
 
 /// Estimates a task's freeze time from its last migration.
@@ -58,11 +62,11 @@ pub(super) struct Planner<'a> {
     pub(super) snapshot: ClusterSnapshot<'a>,
     pub(super) budgets: DisruptionBudgets<'a>,
     pub(super) now_ms: u64,
-    /// Whether the balancer's quiet hours, in which it doesn't migrate tasks for CPU contention or spread,
-    /// are in effect.
+    /// Whether the balancer's quiet hours, in which it doesn't migrate tasks for CPU contention or
+    /// spread, are in effect.
     pub(super) is_quiet: bool,
-    /// Whether this balancing plan's migrations are the last alternative to preempting tasks. If so,
-    /// conditions that merely defer a migration are ignored.
+    /// Whether this balancing plan's migrations are the last alternative to preempting tasks. If
+    /// so, conditions that merely defer a migration are ignored.
     pub(super) is_last_resort: bool,
     /// Number of nodes that the current balancing pass may still examine.
     pub(super) search_budget: usize,
@@ -97,8 +101,11 @@ impl<'a> Planner<'a> {
                 *migrations_by_node.entry(node).or_default() += 1;
             }
         }
-        let quiet_hours =
-            state.balancer().quiet_hours.as_ref().filter(|_| trigger == RebalanceTrigger::Automatic);
+        let quiet_hours = state
+            .balancer()
+            .quiet_hours
+            .as_ref()
+            .filter(|_| trigger == RebalanceTrigger::Automatic);
         Planner {
             state,
             snapshot: ClusterSnapshot::with_loads(state, loads),
@@ -127,8 +134,8 @@ impl<'a> Planner<'a> {
         pass(self);
     }
 
-    /// Runs `action` on a clone of the planner, and keeps its changes only if it succeeds. The nodes that it
-    /// examined count against the pass's search budget either way.
+    /// Runs `action` on a clone of the planner, and keeps its changes only if it succeeds. The
+    /// nodes that it examined count against the pass's search budget either way.
     pub(super) fn attempt(&mut self, action: impl FnOnce(&mut Planner<'a>) -> bool) -> bool {
         let mut trial = self.clone();
         let succeeded = action(&mut trial);
@@ -149,8 +156,8 @@ impl<'a> Planner<'a> {
         self.trigger == RebalanceTrigger::Automatic && !self.state.balancer().mode.migrates()
     }
 
-    /// Whether the current balancing pass must stop, because it may examine no more nodes or plan no more
-    /// migrations.
+    /// Whether the current balancing pass must stop, because it may examine no more nodes or plan
+    /// no more migrations.
     pub(super) fn is_done(&self) -> bool {
         self.search_budget == 0 || self.migrations_left == 0
     }
@@ -159,11 +166,12 @@ impl<'a> Planner<'a> {
         self.search_budget = self.search_budget.saturating_sub(effort);
     }
 
-    /// Rotates a list longer than `short` by a different offset in each balancing round. A pass may stop
-    /// before the end of the list, so a fixed order would starve the later items.
+    /// Rotates a list longer than `short` by a different offset in each balancing round. A pass may
+    /// stop before the end of the list, so a fixed order would starve the later items.
     pub(super) fn rotated<T>(&self, mut items: Vec<T>, short: usize) -> Vec<T> {
         if items.len() > short {
-            let start = (self.now_ms.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % items.len() as u64;
+            let start =
+                (self.now_ms.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32) % items.len() as u64;
             items.rotate_left(usize::try_from(start).unwrap_or(0));
         }
         items
@@ -173,11 +181,14 @@ impl<'a> Planner<'a> {
     /// User-triggered plans have no per-node limit; their migrations are queued instead.
     pub(super) fn is_below_migration_limit(&self, node: &NodeName) -> bool {
         self.trigger != RebalanceTrigger::Automatic
-            || self.migrations_by_node.get(node).is_none_or(|turns| *turns < MIGRATIONS_PER_NODE_MAX)
+            || self
+                .migrations_by_node
+                .get(node)
+                .is_none_or(|turns| *turns < MIGRATIONS_PER_NODE_MAX)
     }
 
-    /// Whether the balancing plan may migrate tasks to or from a node. Automatic plans require recent metrics
-    /// from the node.
+    /// Whether the balancing plan may migrate tasks to or from a node. Automatic plans require
+    /// recent metrics from the node.
     pub(super) fn may_use(&self, node: &NodeName) -> bool {
         self.trigger != RebalanceTrigger::Automatic || self.snapshot.load(node).is_some()
     }
@@ -195,9 +206,11 @@ impl<'a> Planner<'a> {
         self.spend(if constraints.has_domains() { self.state.nodes().len() } else { 10 });
         if !policy.automatic {
             Err("its workload sets `migration: {automatic: false}`".into())
-        } else if policy.mode == MigrationMode::StopCopy || source.info.capabilities.dirty_tracking.is_empty()
+        } else if policy.mode == MigrationMode::StopCopy
+            || source.info.capabilities.dirty_tracking.is_empty()
         {
-            Err("it would be frozen for the whole transfer (no pre-copy); use `clusterctl migrate` to migrate it anyway"
+            Err("it would be frozen for the whole transfer (no pre-copy); use `clusterctl \
+                 migrate` to migrate it anyway"
                 .into())
         } else if source.draining {
             Err(format!("the drain of {} is responsible for migrating it", source.name))
@@ -205,7 +218,8 @@ impl<'a> Planner<'a> {
             Err(format!("{} has reported no recent metrics", source.name))
         } else if let Some(follower) = self.follower(task, &source.name) {
             Err(format!(
-                "{follower} must run with it (`affinity.with`); migrate both with `clusterctl migrate --group`"
+                "{follower} must run with it (`affinity.with`); migrate both with `clusterctl \
+                 migrate --group`"
             ))
         } else if constraints.counts_held_task(&self.snapshot) {
             Err("its placement rules depend on a pending task, which must be placed first".into())
@@ -217,7 +231,8 @@ impl<'a> Planner<'a> {
     }
 
     fn check_settled(&self, task: &Task) -> Result<(), String> {
-        let is_current = |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
+        let is_current =
+            |w: &dray_model::Workload| w.rollout.is_none() && w.revision == task.revision;
         let record = task.migration_history;
         let now_ms = self.now_ms;
         let backoff_min = record.backoff_ms(now_ms).div_ceil(60_000);
@@ -236,22 +251,28 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns a workload that must run on the same node as `task` (`affinity.with`), and whose rule would
-    /// break if `task` left. `None` if the node violates the task's own placement rules, which take
-    /// precedence.
+    /// Returns a workload that must run on the same node as `task` (`affinity.with`), and whose
+    /// rule would break if `task` left. `None` if the node violates the task's own placement rules,
+    /// which take precedence.
     fn follower(&self, task: &Task, node: &NodeName) -> Option<&WorkloadName> {
         let name = &task.id.workload;
         let follows = |other: &&WorkloadName| {
-            self.state.workload(other).is_some_and(|other| other.spec.template.affinity.with.contains(name))
+            self.state
+                .workload(other)
+                .is_some_and(|other| other.spec.template.affinity.with.contains(name))
         };
         let is_last = self.snapshot.count(node, name, Horizon::AfterDepartures) <= 1;
-        self.snapshot.workloads_on(node).find(follows).filter(|_| is_last && !is_misplaced(self.state, task))
+        self.snapshot
+            .workloads_on(node)
+            .find(follows)
+            .filter(|_| is_last && !is_misplaced(self.state, task))
     }
 
-    /// Whether the balancer may use `target` for a task. The node must already have been ranked or have
-    /// passed [`Constraints::check`].
+    /// Whether the balancer may use `target` for a task. The node must already have been ranked or
+    /// have passed [`Constraints::check`].
     pub(super) fn accepts(&self, constraints: &Constraints, target: &Node) -> bool {
-        let precopies = |source| best_tracking(source, &target.info.capabilities) != DirtyTracking::None;
+        let precopies =
+            |source| best_tracking(source, &target.info.capabilities) != DirtyTracking::None;
         self.may_use(&target.name)
             && !self.failing.contains(&target.name)
             && constraints.needs.restore.as_ref().is_some_and(|restore| precopies(&restore.source))
@@ -282,24 +303,27 @@ impl<'a> Planner<'a> {
         source_cores: f32,
     ) -> f32 {
         let bytes = constraints.needs.volumes.bytes_to(target);
-        let Some(source) = constraints.needs.source_node.as_ref().filter(|_| bytes > 0) else { return 0.0 };
+        let Some(source) = constraints.needs.source_node.as_ref().filter(|_| bytes > 0) else {
+            return 0.0;
+        };
         let time = transfer_time(bytes, self.rates.between(source, target));
         self.scaled(PRICE_PER_COPYING_S * time.as_secs_f32(), source_cores)
     }
 
-    /// Returns the estimated cost of the cheapest possible migration from a node with this many cores. A node
-    /// whose contention cost is lower counts as uncontended.
+    /// Returns the estimated cost of the cheapest possible migration from a node with this many
+    /// cores. A node whose contention cost is lower counts as uncontended.
     pub(super) fn min_price(&self, cores: f32) -> f32 {
         self.scaled(FIXED_PRICE, cores)
     }
 
     fn scaled(&self, core_seconds: f32, cores: f32) -> f32 {
-        let eagerness = self.state.balancer().eagerness as f32 - BalancerSettings::DEFAULT_EAGERNESS as f32;
+        let eagerness =
+            self.state.balancer().eagerness as f32 - BalancerSettings::DEFAULT_EAGERNESS as f32;
         core_seconds / PAYBACK_S * (cores / FULL_PRICE_CORES).min(1.0) / eagerness.exp2()
     }
 
-    /// Adds a migration to the balancing plan. The task must have passed [`Planner::check_migratable`].
-    /// Returns `false` if the plan is full.
+    /// Adds a migration to the balancing plan. The task must have passed
+    /// [`Planner::check_migratable`]. Returns `false` if the plan is full.
     pub(super) fn migrate(&mut self, task: &'a Task, target: &'a NodeName, reason: String) -> bool {
         if self.migrations_left == 0 || !self.budgets.take(task) {
             return false;
@@ -310,7 +334,11 @@ impl<'a> Planner<'a> {
         }
         self.touched.insert(&task.id);
         self.snapshot.migrate(task, target);
-        self.plan.migrations.push(PlannedMigration { task: task.id.clone(), target: target.clone(), reason });
+        self.plan.migrations.push(PlannedMigration {
+            task: task.id.clone(),
+            target: target.clone(),
+            reason,
+        });
         true
     }
 
@@ -318,7 +346,10 @@ impl<'a> Planner<'a> {
     pub(super) fn record_blocked(&mut self, task: &Task, reason: impl FnOnce(&mut Self) -> String) {
         let blocked = &self.plan.blocked;
         let is_wanted = self.trigger != RebalanceTrigger::Automatic && blocked.len() < BLOCKED_MAX;
-        if is_wanted && task.migration.is_none() && blocked.iter().all(|other| other.task != task.id) {
+        if is_wanted
+            && task.migration.is_none()
+            && blocked.iter().all(|other| other.task != task.id)
+        {
             let reason = reason(self);
             self.plan.blocked.push(BlockedTask { task: task.id.clone(), reason });
         }
@@ -334,8 +365,8 @@ pub(super) fn is_misplaced(state: &State, task: &Task) -> bool {
     })
 }
 
-/// Returns the nodes that recently failed to prepare migrations for at least two tasks. Otherwise an empty
-/// but broken node would remain the best target.
+/// Returns the nodes that recently failed to prepare migrations for at least two tasks. Otherwise
+/// an empty but broken node would remain the best target.
 fn failing_targets(state: &State, now_ms: u64) -> BTreeSet<&NodeName> {
     const FAILURE_WINDOW_MS: u64 = 600_000;
     let mut failures = BTreeMap::<_, BTreeSet<_>>::new();

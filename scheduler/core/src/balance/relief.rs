@@ -1,26 +1,30 @@
-//! Relieves CPU and memory contention: repeatedly plans the best migration off the most contended node, as
-//! long as the reduction in contention cost exceeds the migration's own cost.
+//! Relieves CPU and memory contention: repeatedly plans the best migration off the most contended
+//! node, as long as the reduction in contention cost exceeds the migration's own cost.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+use dray_model::balancer::BalancerMode;
+use dray_model::usage::millis;
+use dray_model::{CpuMillis, Node, Task};
 
 use super::planner::Planner;
 use crate::load::{Demand, NodeLoad};
 use crate::place::{Constraints, Horizon, mebibytes};
-use dray_model::balancer::BalancerMode;
-use dray_model::usage::millis;
-use dray_model::{CpuMillis, Node, Task};
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
 
-/// Number of a node's tasks considered for migration. Each is compared against [`TARGET_BATCH_SIZE`] nodes at a time,
-/// least loaded first.
+/// Number of a node's tasks considered for migration. Each is compared against
+/// [`TARGET_BATCH_SIZE`] nodes at a time, least loaded first.
 const CANDIDATE_TASKS: usize = 12;
 const TARGET_BATCH_SIZE: usize = 16;
-/// Maximum number of migration target nodes searched when placement rules or resource reservations exclude
-/// the least loaded ones.
+/// Maximum number of migration target nodes searched when placement rules or resource reservations
+/// exclude the least loaded ones.
 const TARGETS_MAX: usize = 512;
-/// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates CPU usage.
+/// Minimum usage history that a task needs before it is migrated for CPU, because startup inflates
+/// CPU usage.
 const MEASURED_MIN_MS: u64 = 30_000;
 
-/// A task whose migration would lower its node's contention cost by more than the migration itself costs.
+/// A task whose migration would lower its node's contention cost by more than the migration itself
+/// costs.
 struct Candidate<'a> {
     task: &'a Task,
     demand: Demand,
@@ -36,8 +40,9 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
     if sources.is_empty() {
         return;
     }
-    let is_target =
-        |node: &&Node| node.is_schedulable() && (!consolidates || planner.snapshot.is_in_use(&node.name));
+    let is_target = |node: &&Node| {
+        node.is_schedulable() && (!consolidates || planner.snapshot.is_in_use(&node.name))
+    };
     let mut targets: Vec<&Node> = state.nodes().values().filter(is_target).collect();
     targets.sort_by_cached_key(|node| {
         planner.snapshot.load(&node.name).map_or(u64::MAX, NodeLoad::utilization_permille)
@@ -48,19 +53,30 @@ pub(super) fn relieve(planner: &mut Planner<'_>) {
 /// Returns up to 64 nodes whose contention could justify a migration, those short of memory first.
 pub(super) fn contended<'a>(planner: &Planner<'a>) -> Vec<&'a Node> {
     let is_contended = |load: &NodeLoad| {
-        if planner.is_quiet { load.is_short_of_memory() } else { load.cost() > planner.min_price(load.cores) }
+        if planner.is_quiet {
+            load.is_short_of_memory()
+        } else {
+            load.cost() > planner.min_price(load.cores)
+        }
     };
     let nodes = planner.state.nodes().values().filter(|node| !node.draining);
-    let nodes = nodes.filter(|node| planner.snapshot.load(&node.name).is_some_and(is_contended)).collect();
+    let nodes =
+        nodes.filter(|node| planner.snapshot.load(&node.name).is_some_and(is_contended)).collect();
     let mut nodes = planner.rotated(nodes, 64);
-    nodes.sort_by_key(|node| !planner.snapshot.load(&node.name).is_some_and(NodeLoad::is_short_of_memory));
+    nodes.sort_by_key(|node| {
+        !planner.snapshot.load(&node.name).is_some_and(NodeLoad::is_short_of_memory)
+    });
     nodes.truncate(64);
     nodes
 }
 
 /// Plans migrations from the contended nodes `sources` to `targets`. Returns the total reduction in
 /// contention cost, minus the cost of the migrations.
-pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], targets: &[&'a Node]) -> f32 {
+pub(super) fn relieve_onto<'a>(
+    planner: &mut Planner<'a>,
+    sources: &[&'a Node],
+    targets: &[&'a Node],
+) -> f32 {
     // Costs are never negative, so their bit patterns sort like their values.
     let entry = |planner: &Planner<'_>, at: usize| {
         (planner.snapshot.load(&sources[at].name).map(|load| load.cost().to_bits()), Reverse(at))
@@ -76,11 +92,18 @@ pub(super) fn relieve_onto<'a>(planner: &mut Planner<'a>, sources: &[&'a Node], 
     gained
 }
 
-fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a Node]) -> Option<f32> {
-    let load =
-        *planner.snapshot.load(&source.name).filter(|_| planner.is_below_migration_limit(&source.name))?;
+fn relieve_once<'a>(
+    planner: &mut Planner<'a>,
+    source: &'a Node,
+    targets: &[&'a Node],
+) -> Option<f32> {
+    let load = *planner
+        .snapshot
+        .load(&source.name)
+        .filter(|_| planner.is_below_migration_limit(&source.name))?;
     let candidates = candidates(planner, source, &load);
-    let is_usable = |node: &&Node| node.name != source.name && planner.is_below_migration_limit(&node.name);
+    let is_usable =
+        |node: &&Node| node.name != source.name && planner.is_below_migration_limit(&node.name);
     let targets: Vec<&Node> = targets.iter().copied().filter(is_usable).take(TARGETS_MAX).collect();
     for window in targets.chunks(TARGET_BATCH_SIZE).filter(|_| !candidates.is_empty()) {
         let pairs = gainful_pairs(planner, &load, &candidates, window);
@@ -88,8 +111,12 @@ fn relieve_once<'a>(planner: &mut Planner<'a>, source: &'a Node, targets: &[&'a 
         if let Some((gain, candidate, target)) =
             pairs.iter().find(|(_, one, target)| admits(planner, one, (source, &load), target))
         {
-            let reason =
-                reason(source, &load, &candidate.demand, (target, planner.snapshot.load(&target.name)?));
+            let reason = reason(
+                source,
+                &load,
+                &candidate.demand,
+                (target, planner.snapshot.load(&target.name)?),
+            );
             return planner.migrate(candidate.task, &target.name, reason).then_some(*gain);
         }
         if planner.is_done() {
@@ -109,26 +136,31 @@ fn candidates<'a>(planner: &mut Planner<'a>, source: &Node, load: &NodeLoad) -> 
     let relief = |task: &'a Task| {
         let measured = planner.snapshot.loads().task(&task.id)?;
         let is_known = measured.span_ms >= MEASURED_MIN_MS || load.is_short_of_memory();
-        let relief = load.cost() - load.without(&measured.demand).cost() - planner.price(task, load.cores);
+        let relief =
+            load.cost() - load.without(&measured.demand).cost() - planner.price(task, load.cores);
         (is_known && relief > 0.0).then_some((relief, task, measured.demand))
     };
-    let staying = planner.state.tasks_on(&source.name).filter(|task| !planner.touched.contains(&task.id));
+    let staying =
+        planner.state.tasks_on(&source.name).filter(|task| !planner.touched.contains(&task.id));
     let mut helping: Vec<_> = staying.filter_map(relief).collect();
     helping.sort_by(|one, other| other.0.total_cmp(&one.0));
     // Small tasks fit where large ones don't, so take from both ends of the list.
-    let ends = (0..helping.len())
-        .map(|nth| if nth < CANDIDATE_TASKS { nth } else { helping.len() - 1 - (nth - CANDIDATE_TASKS) });
+    let ends = (0..helping.len()).map(|nth| {
+        if nth < CANDIDATE_TASKS { nth } else { helping.len() - 1 - (nth - CANDIDATE_TASKS) }
+    });
     let movable = |at: usize| {
         let (relief, task, demand) = helping[at];
-        let constraints =
-            planner.check_migratable(task).map_err(|why| planner.record_blocked(task, |_| why)).ok()?;
+        let constraints = planner
+            .check_migratable(task)
+            .map_err(|why| planner.record_blocked(task, |_| why))
+            .ok()?;
         Some(Candidate { task, demand, relief, constraints })
     };
     ends.filter_map(movable).take(CANDIDATE_TASKS + 4).collect()
 }
 
-/// Returns the (gain, task, target node) combinations whose migration would save more contention cost than it
-/// costs itself, best first.
+/// Returns the (gain, task, target node) combinations whose migration would save more contention
+/// cost than it costs itself, best first.
 fn gainful_pairs<'a, 'c>(
     planner: &Planner<'a>,
     source: &NodeLoad,
@@ -137,7 +169,9 @@ fn gainful_pairs<'a, 'c>(
 ) -> Vec<(f32, &'c Candidate<'a>, &'a Node)> {
     let mut pairs = Vec::new();
     for &target in targets {
-        let Some(load) = planner.snapshot.load(&target.name).filter(|load| accepts_load(load, source)) else {
+        let Some(load) =
+            planner.snapshot.load(&target.name).filter(|load| accepts_load(load, source))
+        else {
             continue;
         };
         let gains = candidates.iter().map(|one| {
@@ -146,22 +180,25 @@ fn gainful_pairs<'a, 'c>(
         });
         pairs.extend(gains.filter(|(gain, ..)| *gain > 0.0));
     }
-    // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's demand is
-    // underestimated.
+    // Below the knee all targets yield the same gain. Prefer the emptiest, in case the task's
+    // demand is underestimated.
     pairs.sort_by_cached_key(|(gain, _, target)| {
-        (Reverse(gain.to_bits()), planner.snapshot.load(&target.name).map(NodeLoad::utilization_permille))
+        (
+            Reverse(gain.to_bits()),
+            planner.snapshot.load(&target.name).map(NodeLoad::utilization_permille),
+        )
     });
     pairs
 }
 
-/// Whether the node `target` may take load from the node `source`. The real demand on a node with saturated
-/// CPUs is unknown, so it is a target only to relieve a memory shortage.
+/// Whether the node `target` may take load from the node `source`. The real demand on a node with
+/// saturated CPUs is unknown, so it is a target only to relieve a memory shortage.
 fn accepts_load(target: &NodeLoad, source: &NodeLoad) -> bool {
     !target.is_saturated || source.is_short_of_memory()
 }
 
-/// Whether a candidate task may migrate to the node `target`. Placement rules and spread outrank load, unless
-/// the source node risks an OOM kill.
+/// Whether a candidate task may migrate to the node `target`. Placement rules and spread outrank
+/// load, unless the source node risks an OOM kill.
 fn admits(
     planner: &Planner<'_>,
     one: &Candidate<'_>,
@@ -170,8 +207,8 @@ fn admits(
 ) -> bool {
     let snapshot = &planner.snapshot;
     let constraints = &one.constraints;
-    // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the balancer
-    // would cycle.
+    // Relieving CPU must not cause a memory shortage: relieving that could break a rule, and the
+    // balancer would cycle.
     let causes_shortage =
         snapshot.load(&target.name).is_some_and(|load| load.with(&one.demand).is_short_of_memory());
     (load.is_short_of_memory()
@@ -195,11 +232,14 @@ fn reason(
         let here = percent(load.memory_share());
         let there = percent(target_load.memory_share());
         let used = mebibytes(task.memory_bytes);
-        return format!("memory: {source} is projected at {here}, {target} at {there}, the task at {used}");
+        return format!(
+            "memory: {source} is projected at {here}, {target} at {there}, the task at {used}"
+        );
     }
     // Find the most recent sample with the highest CPU demand.
-    let peak =
-        (0..load.demand.cpu.len()).rev().max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
+    let peak = (0..load.demand.cpu.len())
+        .rev()
+        .max_by(|a, b| load.demand.cpu[*a].total_cmp(&load.demand.cpu[*b]));
     let (at, tense) =
         if load.current_cpu_cost() > 0.0 { (0, "is at") } else { (peak.unwrap_or(0), "peaks at") };
     let share = |load: &NodeLoad| percent(load.demand.cpu[at] / load.cores);
@@ -248,7 +288,8 @@ pub(super) fn explain_no_relief(
         planner.snapshot.load(&node.name).map(|target| (target.added_cost(demand, &load), *target))
     };
     let known = ranking.nodes().filter_map(|node| Some((node, added(node)?)));
-    let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0)) else {
+    let Some((best, (added, best_load))) = known.min_by(|one, other| one.1.0.total_cmp(&other.1.0))
+    else {
         return format!("no other node with recent metrics can run it: {}", ranking.tally());
     };
     let fit = |node| constraints.fit(&planner.snapshot, node).above_load();
@@ -258,18 +299,21 @@ pub(super) fn explain_no_relief(
         format!("the best target node, {target}, is also saturated")
     } else if relief - added <= price {
         format!(
-            "migrating would lower contention on {name} by {}, but raise it on {target}, the best target node, by {}; the migration costs {}",
+            "migrating would lower contention on {name} by {}, but raise it on {target}, the best \
+             target node, by {}; the migration costs {}",
             cores(relief),
             cores(added),
             cores(price)
         )
     } else if fit(best) > fit(source) {
         format!(
-            "{target} has capacity, but migrating there would worsen the workload's spread or node affinity"
+            "{target} has capacity, but migrating there would worsen the workload's spread or \
+             node affinity"
         )
     } else {
         format!(
-            "{target} has capacity; the task will migrate once it has enough metrics and both nodes are below their migration limit"
+            "{target} has capacity; the task will migrate once it has enough metrics and both \
+             nodes are below their migration limit"
         )
     }
 }

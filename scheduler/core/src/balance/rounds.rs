@@ -1,14 +1,17 @@
-//! The leader's periodic balancing rounds: turns each plan into commands, according to the balancer mode.
+//! The leader's periodic balancing rounds: turns each plan into commands, according to the balancer
+//! mode.
+
+use std::collections::BTreeMap;
+
+use dray_model::TaskId;
+use dray_model::balancer::BalancerMode;
+use dray_model::usage::REPORT_INTERVAL_MS;
 
 use super::autoscale::Autoscaler;
 use super::{RebalanceTrigger, balance};
 use crate::command::{Op, PlannedMigration};
 use crate::load::ClusterLoad;
 use crate::state::State;
-use dray_model::TaskId;
-use dray_model::balancer::BalancerMode;
-use dray_model::usage::REPORT_INTERVAL_MS;
-use std::collections::BTreeMap;
 
 /// How long a new leader waits before balancing, so that all nodes have reported metrics.
 const ELECTION_PAUSE_MS: u64 = 2 * REPORT_INTERVAL_MS;
@@ -30,8 +33,8 @@ impl Balancer {
         Balancer { elected_ms, autoscaler: Autoscaler::default(), suggested: BTreeMap::new() }
     }
 
-    /// Runs one balancing round and returns the commands to propose. Autoscaling and preemption run in every
-    /// mode.
+    /// Runs one balancing round and returns the commands to propose. Autoscaling and preemption run
+    /// in every mode.
     pub fn round(&mut self, state: &State, loads: &ClusterLoad, now_ms: u64) -> Vec<Op> {
         if now_ms < self.elected_ms.saturating_add(ELECTION_PAUSE_MS) {
             return Vec::new();
@@ -46,12 +49,19 @@ impl Balancer {
         if mode == BalancerMode::Suggest {
             ops.extend(self.suggest(plan.migrations, now_ms));
         } else if mode.migrates() && !plan.migrations.is_empty() {
-            ops.push(Op::Rebalance { trigger: RebalanceTrigger::Automatic, chosen: plan.migrations });
+            ops.push(Op::Rebalance {
+                trigger: RebalanceTrigger::Automatic,
+                chosen: plan.migrations,
+            });
         }
         ops
     }
 
-    fn suggest(&mut self, mut migrations: Vec<PlannedMigration>, now_ms: u64) -> impl Iterator<Item = Op> {
+    fn suggest(
+        &mut self,
+        mut migrations: Vec<PlannedMigration>,
+        now_ms: u64,
+    ) -> impl Iterator<Item = Op> {
         self.suggested.retain(|_, at_ms| now_ms < *at_ms + SUGGESTION_INTERVAL_MS);
         migrations.retain(|planned| !self.suggested.contains_key(&planned.task));
         self.suggested.extend(migrations.iter().map(|planned| (planned.task.clone(), now_ms)));

@@ -1,19 +1,21 @@
-//! Enforces placement rules for running tasks. When a change to labels, taints, nodes or other tasks violates
-//! a rule, a migration restores it.
+//! Enforces placement rules for running tasks. When a change to labels, taints, nodes or other
+//! tasks violates a rule, a migration restores it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use dray_model::balancer::BalancerMode;
+use dray_model::spec::WorkloadKind;
+use dray_model::{Node, Task, TaskPhase, Template, Workload, WorkloadName};
 
 use super::planner::{Planner, is_misplaced};
 use crate::load::COST_KNEE;
 use crate::place::{Constraints, Ranking, SoftRuleScore, TaskRequirements};
 use crate::refusal::PlacementBlocker;
 use crate::state::State;
-use dray_model::balancer::BalancerMode;
-use dray_model::spec::WorkloadKind;
-use dray_model::{Node, Task, TaskPhase, Template, Workload, WorkloadName};
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
-/// Number of recent migrations at which a task is no longer migrated for a soft placement rule, such as a
-/// preferred node or spread.
+/// Number of recent migrations at which a task is no longer migrated for a soft placement rule,
+/// such as a preferred node or spread.
 const RECENT_MIGRATIONS_MAX: f32 = 2.5;
 
 pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
@@ -31,7 +33,8 @@ pub(super) fn restore_hard_rules(planner: &mut Planner<'_>) {
     workloads.sort_by_key(|workload| workload.spec.priority);
     for workload in workloads {
         let template = &workload.spec.template;
-        let has_neighbors = template.affinity.names_workloads() || !template.topology_spread.is_empty();
+        let has_neighbors =
+            template.affinity.names_workloads() || !template.topology_spread.is_empty();
         let suspects =
             running(state, workload).filter(|(task, _)| has_neighbors || is_misplaced(state, task));
         for (task, node) in planner.rotated(suspects.collect(), 64) {
@@ -70,20 +73,28 @@ pub(super) fn check_current_node(
     node: &Node,
 ) -> Result<(), PlacementBlocker> {
     let Some(template) = planner.state.template_of(task) else { return Ok(()) };
-    let needs =
-        TaskRequirements { source_node: task.node.clone(), ..TaskRequirements::of_template(template) };
+    let needs = TaskRequirements {
+        source_node: task.node.clone(),
+        ..TaskRequirements::of_template(template)
+    };
     let constraints = Constraints::new(&planner.snapshot, &task.id.workload, needs);
     planner.spend(if constraints.has_domains() { planner.state.nodes().len() } else { 2 });
     constraints.check_current_node(&planner.snapshot, node)
 }
 
-/// Migrates a task off a node that violates its rules. If anti-affinity is violated and the task can't
-/// migrate, migrates the conflicting tasks instead.
-fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken: &PlacementBlocker) {
+/// Migrates a task off a node that violates its rules. If anti-affinity is violated and the task
+/// can't migrate, migrates the conflicting tasks instead.
+fn restore<'a>(
+    planner: &mut Planner<'a>,
+    task: &'a Task,
+    node: &'a Node,
+    broken: &PlacementBlocker,
+) {
     if !planner.is_below_migration_limit(&node.name) {
         return;
     }
-    let reason = format!("placement rule: {} no longer meets the task's rules: {broken}", node.name);
+    let reason =
+        format!("placement rule: {} no longer meets the task's rules: {broken}", node.name);
     let Err(why) = evict(planner, task, &reason) else { return };
     planner.record_blocked(task, |_| {
         format!("{} violates the task's placement rules ({broken}), but {why}", node.name)
@@ -108,7 +119,11 @@ fn restore<'a>(planner: &mut Planner<'a>, task: &'a Task, node: &'a Node, broken
 ///
 /// # Errors
 /// A user-facing reason why the task can't migrate.
-pub(super) fn evict<'a>(planner: &mut Planner<'a>, task: &'a Task, reason: &str) -> Result<(), String> {
+pub(super) fn evict<'a>(
+    planner: &mut Planner<'a>,
+    task: &'a Task,
+    reason: &str,
+) -> Result<(), String> {
     let constraints = planner.check_migratable(task)?;
     let ranking = planner.rank(constraints);
     let target = ranking.nodes().find(|node| planner.accepts(&ranking.constraints, node));
@@ -117,15 +132,16 @@ pub(super) fn evict<'a>(planner: &mut Planner<'a>, task: &'a Task, reason: &str)
     is_planned.then_some(()).ok_or_else(|| "the plan has reached its migration limit".into())
 }
 
-/// Migrates tasks to preferred nodes and improves their spread. This is how a new node receives tasks in a
-/// cluster without contention.
+/// Migrates tasks to preferred nodes and improves their spread. This is how a new node receives
+/// tasks in a cluster without contention.
 pub(super) fn improve_soft_rules(planner: &mut Planner<'_>) {
     let state = planner.state;
     let counts = state.nodes().keys().flat_map(|node| &state.usage(node).workloads);
     let crowded: BTreeSet<&WorkloadName> =
         counts.filter(|(_, count)| **count > 1).map(|(name, _)| name).collect();
-    let may_improve =
-        |workload: &&Workload| has_soft_rules(&workload.spec.template) || crowded.contains(&workload.name);
+    let may_improve = |workload: &&Workload| {
+        has_soft_rules(&workload.spec.template) || crowded.contains(&workload.name)
+    };
     for workload in planner.rotated(migratable(state).filter(may_improve).collect(), 2) {
         while !planner.is_done() && improve(planner, workload) {}
     }
@@ -135,8 +151,8 @@ fn has_soft_rules(template: &Template) -> bool {
     template.affinity.preferred().next().is_some() || !template.topology_spread.is_empty()
 }
 
-/// Plans one migration for a workload, trying its worst-placed tasks first. Returns whether a migration was
-/// planned.
+/// Plans one migration for a workload, trying its worst-placed tasks first. Returns whether a
+/// migration was planned.
 fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     const TRIES: usize = 3;
     let is_calm = |task: &Task| {
@@ -148,7 +164,11 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
         .filter(|(task, node)| is_calm(task) && planner.is_below_migration_limit(&node.name))
         .collect();
     planner.spend(tasks.len() / 2);
-    let any = Constraints::new(&planner.snapshot, &workload.name, TaskRequirements::of_spec(&workload.spec));
+    let any = Constraints::new(
+        &planner.snapshot,
+        &workload.name,
+        TaskRequirements::of_spec(&workload.spec),
+    );
     tasks.sort_by_cached_key(|(task, node)| {
         let backoff_ms = task.migration_history.backoff_ms(planner.now_ms);
         (Reverse(any.fit(&planner.snapshot, node)), backoff_ms, &node.name)
@@ -169,9 +189,9 @@ fn improve<'a>(planner: &mut Planner<'a>, workload: &'a Workload) -> bool {
     })
 }
 
-/// Finds a node that meets the task's soft placement rules (preferred nodes and spread) better than its
-/// current one. User-defined rules outrank load, but the default spread across nodes never selects a
-/// contended node.
+/// Finds a node that meets the task's soft placement rules (preferred nodes and spread) better than
+/// its current one. User-defined rules outrank load, but the default spread across nodes never
+/// selects a contended node.
 fn better_node<'a>(
     planner: &Planner<'a>,
     ranking: &Ranking<'a>,
@@ -194,9 +214,9 @@ fn better_node<'a>(
             && after.is_none_or(|load| load.memory_share() <= COST_KNEE)
             && (meets_rules_better || (is_calm && is_wanted))
     };
-    let usable = ranking
-        .nodes()
-        .filter(|node| planner.is_below_migration_limit(&node.name) && planner.accepts(constraints, node));
+    let usable = ranking.nodes().filter(|node| {
+        planner.is_below_migration_limit(&node.name) && planner.accepts(constraints, node)
+    });
     usable
         .map(|node| (node, constraints.fit(snapshot, node)))
         .take_while(|(_, there)| there.above_load() <= here.above_load())
@@ -221,6 +241,10 @@ fn reason(
             keys.join(" and ")
         )
     } else {
-        format!("spread: {source} has {} tasks of {name}, {target} has {}", here.siblings + 1, there.siblings)
+        format!(
+            "spread: {source} has {} tasks of {name}, {target} has {}",
+            here.siblings + 1,
+            there.siblings
+        )
     }
 }

@@ -1,12 +1,13 @@
 //! The conditions of a node.
 
+use dray_model::node_probe::{NodeProbe, PROBE_FAILED};
+use dray_model::{Condition, Migration, Node, TaskPhase};
+
 use super::READY;
 use crate::outcome::BlockedTask;
 use crate::place::waiting::silent_reason;
 use crate::place::{ClusterSnapshot, DrainPlan, plan_drain};
 use crate::state::State;
-use dray_model::node_probe::{NodeProbe, PROBE_FAILED};
-use dray_model::{Condition, Migration, Node, TaskPhase};
 
 pub const DRAINED: &str = "Drained";
 
@@ -51,13 +52,18 @@ fn drained(state: &State, node: &Node) -> Condition {
     let DrainPlan { leaving, blocked, .. } = plan_drain(ClusterSnapshot::new(state), name);
     let left = format!("{} left to migrate from {name}", leaving.len());
     match state.migrations().values().find(is_active) {
-        Some(Migration { id, task, target, .. }) => {
-            Condition::unmet(DRAINED, "Draining", format!("{left}; migrating {task} to {target} ({id})"))
-        }
+        Some(Migration { id, task, target, .. }) => Condition::unmet(
+            DRAINED,
+            "Draining",
+            format!("{left}; migrating {task} to {target} ({id})"),
+        ),
         None if !leaving.is_empty() => {
-            let stopping = state.tasks_on(name).find(|task| task.observed.phase == TaskPhase::Stopping);
+            let stopping =
+                state.tasks_on(name).find(|task| task.observed.phase == TaskPhase::Stopping);
             let message = match stopping {
-                Some(task) => format!("{left}; {} is stopping, within its `terminationGracePeriod`", task.id),
+                Some(task) => {
+                    format!("{left}; {} is stopping, within its `terminationGracePeriod`", task.id)
+                }
                 None => left,
             };
             Condition::unmet(DRAINED, "Draining", message)
@@ -71,8 +77,9 @@ fn drained(state: &State, node: &Node) -> Condition {
 
 /// Formats the first few tasks that can't leave a node, one per line.
 fn describe_blocked(node: &Node, blocked: &[BlockedTask]) -> String {
-    let line =
-        |BlockedTask { task, reason }: &BlockedTask| format!("{task} is still on {}: {reason}", node.name);
+    let line = |BlockedTask { task, reason }: &BlockedTask| {
+        format!("{task} is still on {}: {reason}", node.name)
+    };
     let mut lines: Vec<String> = blocked.iter().take(BLOCKED_TASKS_NAMED).map(line).collect();
     if blocked.len() > lines.len() {
         lines.push(format!("and {} more", blocked.len() - lines.len()));

@@ -1,16 +1,17 @@
 //! The conditions of a task.
 
+use dray_model::task::Migratability;
+use dray_model::{Condition, Task, TaskPhase};
+
 use super::READY;
 use crate::place::check_allowed;
 use crate::state::State;
-use dray_model::task::Migratability;
-use dray_model::{Condition, Task, TaskPhase};
 
 const EXITED: &str = "Exited";
 const MIGRATABLE: &str = "Migratable";
 
-/// Returns a task's conditions: `Ready`, `Exited` and `Migratable`. The messages don't say why a pending task has no
-/// node; see [`crate::place::waiting`].
+/// Returns a task's conditions: `Ready`, `Exited` and `Migratable`. The messages don't say why a
+/// pending task has no node; see [`crate::place::waiting`].
 pub fn of_task(state: &State, task: &Task) -> Vec<Condition> {
     vec![ready(state, task), exited(task), migratable(state, task)]
 }
@@ -23,11 +24,14 @@ fn migratable(state: &State, task: &Task) -> Condition {
         (Err(refusal), _) => Condition::unmet(MIGRATABLE, "NotAllowed", refusal.to_string()),
         (Ok(()), Migratability::Unknown) => Condition::unmet(MIGRATABLE, "Checking", ""),
         (Ok(()), Migratability::Migratable) => Condition::met(MIGRATABLE, "NoBlockers", ""),
-        (Ok(()), Migratability::Blocked(blocker)) => Condition::unmet(MIGRATABLE, "Blocked", blocker),
+        (Ok(()), Migratability::Blocked(blocker)) => {
+            Condition::unmet(MIGRATABLE, "Blocked", blocker)
+        }
     }
 }
 
-/// Whether a task is ready, and isn't about to be stopped by a checkpoint or replaced by a restored one.
+/// Whether a task is ready, and isn't about to be stopped by a checkpoint or replaced by a restored
+/// one.
 pub(super) fn is_ready(state: &State, task: &Task) -> bool {
     state.is_task_ready(task) && task.restore.is_none() && task.suspended.is_none()
 }
@@ -36,7 +40,8 @@ pub(super) fn is_ready(state: &State, task: &Task) -> bool {
 pub(super) fn suspension(task: &Task) -> Option<Condition> {
     let name = task.suspended.as_ref()?;
     let message = format!(
-        "was stopped by checkpoint/{name}; to resume it, run `clusterctl checkpoint restore {name:#}`"
+        "was stopped by checkpoint/{name}; to resume it, run `clusterctl checkpoint restore \
+         {name:#}`"
     );
     Some(Condition::failed(READY, "Suspended", message))
 }
@@ -45,7 +50,11 @@ pub(super) fn suspension(task: &Task) -> Option<Condition> {
 pub(super) fn final_exit(task: &Task) -> Option<Condition> {
     let code = task.observed.last_exit.map_or(0, |exit| exit.code);
     (task.observed.phase == TaskPhase::Exited && task.restore.is_none()).then(|| {
-        Condition::failed(READY, "Exited", format!("exited with code {code} and will not be restarted"))
+        Condition::failed(
+            READY,
+            "Exited",
+            format!("exited with code {code} and will not be restarted"),
+        )
     })
 }
 
@@ -71,7 +80,11 @@ fn ready(state: &State, task: &Task) -> Condition {
         return Condition::met(READY, status(task), "");
     }
     if state.node_of(task).is_some_and(|node| !node.is_reachable()) && task.observed.is_ready() {
-        return Condition::unmet(READY, "NodeUnreachable", crate::place::waiting::reason(state, task));
+        return Condition::unmet(
+            READY,
+            "NodeUnreachable",
+            crate::place::waiting::reason(state, task),
+        );
     }
     let reason = if task.restore.is_some() { "Restoring" } else { status(task) };
     let failure = suspension(task).or_else(|| final_exit(task));

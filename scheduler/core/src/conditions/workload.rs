@@ -4,24 +4,26 @@ mod failure;
 #[cfg(test)]
 mod tests;
 
-use super::{PROGRESSING, READY, task};
-use crate::place::replacing::replacement;
-use crate::place::{ClusterSnapshot, waiting};
-use crate::state::State;
+use std::time::{Duration, UNIX_EPOCH};
+
 use dray_model::schedule::Schedule;
 use dray_model::spec::WorkloadKind;
 use dray_model::update::{RevisionOrigin, TaskFailure};
 use dray_model::{Condition, Task, Workload};
-use std::time::{Duration, UNIX_EPOCH};
+
+use super::{PROGRESSING, READY, task};
+use crate::place::replacing::replacement;
+use crate::place::{ClusterSnapshot, waiting};
+use crate::state::State;
 
 const ROLLED_BACK: &str = "RolledBack";
 
-/// How long all tasks must stay ready before their workload is ready, unless its `minReady` is shorter. The
-/// delay catches applications that crash right after they start.
+/// How long all tasks must stay ready before their workload is ready, unless its `minReady` is
+/// shorter. The delay catches applications that crash right after they start.
 const MIN_READY_LIMIT: Duration = Duration::from_secs(5);
 
-/// Returns a workload's conditions: `Ready`, `Progressing` and `RolledBack`. `Ready` can change just because
-/// time passes, without a write to the state.
+/// Returns a workload's conditions: `Ready`, `Progressing` and `RolledBack`. `Ready` can change
+/// just because time passes, without a write to the state.
 pub fn of_workload(state: &State, workload: &Workload, now_ms: u64) -> Vec<Condition> {
     let tasks: Vec<&Task> = state.desired_tasks_of(workload).collect();
     let (ready_tasks, unready_tasks) = tasks.iter().partition(|task| task::is_ready(state, task));
@@ -65,28 +67,34 @@ impl<'a> WorkloadView<'a> {
             return Condition::unmet(READY, "ScalingDown", message);
         }
         let min_ready = self.workload.spec.update.min_ready.min(MIN_READY_LIMIT);
-        if self.tasks.iter().any(|task| self.elapsed(task.observed.last_transition_ms) < min_ready) {
+        if self.tasks.iter().any(|task| self.elapsed(task.observed.last_transition_ms) < min_ready)
+        {
             return Condition::unmet(READY, "Stabilizing", "started; checking that it stays ready");
         }
         let reason = if self.ready_count() == self.wanted() { "AllReady" } else { "OthersReady" };
         Condition::met(READY, reason, self.progress())
     }
 
-    /// Counts the tasks that nobody need wait for: those that have succeeded, and those of a working daemon
-    /// whose nodes are lost or full.
+    /// Counts the tasks that nobody need wait for: those that have succeeded, and those of a
+    /// working daemon whose nodes are lost or full.
     fn excused_count(&self) -> usize {
-        let is_working_daemon = self.workload.spec.kind == WorkloadKind::Daemon && self.ready_count() > 0;
+        let is_working_daemon =
+            self.workload.spec.kind == WorkloadKind::Daemon && self.ready_count() > 0;
         let lacks_node = |task: &Task| {
             self.is_on_lost_node(task)
-                || (self.state.is_waiting(task) && waiting::pending_reason(self.state, task).is_some())
+                || (self.state.is_waiting(task)
+                    && waiting::pending_reason(self.state, task).is_some())
         };
-        let is_excused = |task: &&&Task| self.has_completed(task) || (is_working_daemon && lacks_node(task));
+        let is_excused =
+            |task: &&&Task| self.has_completed(task) || (is_working_daemon && lacks_node(task));
 
         self.tasks.iter().filter(is_excused).count()
     }
 
     fn has_completed(&self, task: &Task) -> bool {
-        task.revision == self.workload.revision && task::final_exit(task).is_some() && has_succeeded(task)
+        task.revision == self.workload.revision
+            && task::final_exit(task).is_some()
+            && has_succeeded(task)
     }
 
     fn is_on_lost_node(&self, task: &Task) -> bool {
@@ -102,9 +110,16 @@ impl<'a> WorkloadView<'a> {
         if run.ended_ms.is_some() {
             return Condition::met(READY, "Succeeded", format!("{wanted} of {wanted} succeeded"));
         }
-        let succeeded =
-            self.tasks.iter().filter(|task| self.state.is_done(task) && has_succeeded(task)).count();
-        Condition::unmet(READY, "Running", format!("{succeeded} of {wanted} succeeded{}", self.blocker()))
+        let succeeded = self
+            .tasks
+            .iter()
+            .filter(|task| self.state.is_done(task) && has_succeeded(task))
+            .count();
+        Condition::unmet(
+            READY,
+            "Running",
+            format!("{succeeded} of {wanted} succeeded{}", self.blocker()),
+        )
     }
 
     /// Formats how many tasks are ready, and why one of the others isn't.
@@ -112,12 +127,16 @@ impl<'a> WorkloadView<'a> {
         format!("{} of {} ready{}", self.ready_count(), self.wanted(), self.blocker())
     }
 
-    /// Formats how many tasks a rollout has replaced with ready ones, and what the rollout is waiting for.
+    /// Formats how many tasks a rollout has replaced with ready ones, and what the rollout is
+    /// waiting for.
     fn rollout_progress(&self) -> String {
         let updated = self.ready_count();
         let wanted = self.wanted();
-        let settling =
-            if updated == wanted { "; waiting for the last task to stay ready for `minReady`" } else { "" };
+        let settling = if updated == wanted {
+            "; waiting for the last task to stay ready for `minReady`"
+        } else {
+            ""
+        };
         format!(
             "{updated} of {wanted} updated{settling}{}",
             self.replacement_blocker().unwrap_or_else(|| self.blocker())
@@ -125,14 +144,15 @@ impl<'a> WorkloadView<'a> {
     }
 
     fn replacement_blocker(&self) -> Option<String> {
-        let is_old = |task: &&&Task| task.revision != self.workload.revision && task.observed.is_ready();
+        let is_old =
+            |task: &&&Task| task.revision != self.workload.revision && task.observed.is_ready();
         let next = self.tasks.iter().rfind(is_old)?;
         let why = replacement(&ClusterSnapshot::new(self.state), self.workload, next).err()?;
         Some(format!("; {} is {why}", next.id))
     }
 
-    /// Returns a message suffix that says why one of the tasks isn't ready, or an empty string. At most one
-    /// pending task is explained, because an explanation may examine every node.
+    /// Returns a message suffix that says why one of the tasks isn't ready, or an empty string. At
+    /// most one pending task is explained, because an explanation may examine every node.
     fn blocker(&self) -> String {
         let is_finished = |task: &Task| self.state.has_exited(task) && has_succeeded(task);
         let unready = self.unready_tasks.iter().copied().filter(|task| !is_finished(task));
@@ -152,7 +172,8 @@ impl<'a> WorkloadView<'a> {
 
     /// Counts the ready tasks at the current revision, up to the desired number.
     fn ready_count(&self) -> usize {
-        let updated = self.ready_tasks.iter().filter(|task| task.revision == self.workload.revision);
+        let updated =
+            self.ready_tasks.iter().filter(|task| task.revision == self.workload.revision);
         updated.count().min(self.wanted())
     }
 
@@ -173,7 +194,9 @@ fn progressing(workload: &Workload) -> Condition {
         Some(rollout) if rollout.paused => {
             Condition::unmet(PROGRESSING, "RolloutPaused", "the rollout is paused")
         }
-        Some(_) => Condition::met(PROGRESSING, "RollingOut", format!("rolling out revision {revision}")),
+        Some(_) => {
+            Condition::met(PROGRESSING, "RollingOut", format!("rolling out revision {revision}"))
+        }
         None if workload.has_active_run() => {
             Condition::met(PROGRESSING, "Running", format!("run {revision} is active"))
         }

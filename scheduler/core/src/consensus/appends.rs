@@ -1,6 +1,8 @@
-//! Merges a leader's consecutive appends to one follower, so that a batch of proposals takes one round trip.
+//! Merges a leader's consecutive appends to one follower, so that a batch of proposals takes one
+//! round trip.
 //!
-//! raft-rs has `batch_append` for this, but it adds entries to an empty append without comparing their positions.
+//! raft-rs has `batch_append` for this, but it adds entries to an empty append without comparing
+//! their positions.
 
 use raft::prelude::{Message, MessageType};
 
@@ -24,10 +26,18 @@ pub(super) fn merge(messages: Vec<Message>) -> Vec<Message> {
 
 /// Whether `second` appends right behind the entries of `first`, and both fit into one message.
 fn continues(first: &Message, second: &Message) -> bool {
-    let are_appends = [first, second].iter().all(|message| message.get_msg_type() == MessageType::MsgAppend);
-    let end = first.entries.last().map_or((first.index, first.log_term), |last| (last.index, last.term));
-    let bytes =
-        || first.entries.iter().chain(&second.entries).map(|entry| entry.data.len() as u64).sum::<u64>();
+    let are_appends =
+        [first, second].iter().all(|message| message.get_msg_type() == MessageType::MsgAppend);
+    let end =
+        first.entries.last().map_or((first.index, first.log_term), |last| (last.index, last.term));
+    let bytes = || {
+        first
+            .entries
+            .iter()
+            .chain(&second.entries)
+            .map(|entry| entry.data.len() as u64)
+            .sum::<u64>()
+    };
 
     are_appends
         && first.term == second.term
@@ -43,8 +53,10 @@ mod tests {
 
     /// Returns an append of `count` entries behind `index`.
     fn append(to: u64, index: u64, count: u64) -> Message {
-        let entries = (1..=count).map(|i| Entry { index: index + i, term: 1, ..Entry::default() }).collect();
-        let mut message = Message { to, term: 1, index, log_term: 1, entries, ..Message::default() };
+        let entries =
+            (1..=count).map(|i| Entry { index: index + i, term: 1, ..Entry::default() }).collect();
+        let mut message =
+            Message { to, term: 1, index, log_term: 1, entries, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         message
     }
@@ -52,7 +64,8 @@ mod tests {
     #[test]
     fn adjacent_appends_to_one_follower_are_merged() {
         let commit = |message| Message { commit: 6, ..message };
-        let messages = vec![append(2, 5, 1), append(3, 5, 1), append(2, 6, 2), commit(append(2, 8, 0))];
+        let messages =
+            vec![append(2, 5, 1), append(3, 5, 1), append(2, 6, 2), commit(append(2, 8, 0))];
 
         assert_eq!(merge(messages), [commit(append(2, 5, 3)), append(3, 5, 1)]);
     }
@@ -62,7 +75,9 @@ mod tests {
         let mut large = append(2, 5, 1);
         large.entries[0].data = vec![0; 2 << 20];
 
-        for second in [append(2, 3, 1), append(2, 6, 1), Message { term: 2, ..append(2, 5, 1) }, large] {
+        for second in
+            [append(2, 3, 1), append(2, 6, 1), Message { term: 2, ..append(2, 5, 1) }, large]
+        {
             let messages = vec![append(2, 5, 0), second];
             assert_eq!(merge(messages.clone()), messages);
         }

@@ -1,13 +1,14 @@
 //! Detects peers from another cluster, and data directories that were restored from an old backup.
 //!
-//! Raft assumes that persisted data is never lost. If it is, raft-rs panics or merges two histories that use
-//! the same terms and indexes. So every message carries a header with its sender's log position, which is
-//! checked before Raft sees the message.
+//! Raft assumes that persisted data is never lost. If it is, raft-rs panics or merges two histories
+//! that use the same terms and indexes. So every message carries a header with its sender's log
+//! position, which is checked before Raft sees the message.
+
+use dray_model::{ClusterId, LogPosition};
+use raft::prelude::{Message, MessageType};
 
 use super::FatalError;
 use crate::state::ClusterIdentity;
-use dray_model::{ClusterId, LogPosition};
-use raft::prelude::{Message, MessageType};
 
 const POSITION_BYTES: usize = 32;
 
@@ -16,9 +17,9 @@ const POSITION_BYTES: usize = 32;
 pub(super) struct Header {
     /// Raft log position of the last command that the message's sender has applied.
     pub(super) sender: LogPosition,
-    /// A Raft log position that this message's receiver reported earlier and that the sender's log doesn't
-    /// contain. It tells the receiver that their logs have forked, which only the voter that is further ahead
-    /// can detect.
+    /// A Raft log position that this message's receiver reported earlier and that the sender's log
+    /// doesn't contain. It tells the receiver that their logs have forked, which only the voter
+    /// that is further ahead can detect.
     pub(super) disputed: Option<LogPosition>,
 }
 
@@ -29,15 +30,15 @@ pub(super) enum Verdict {
     Step,
     /// Drop the incoming Raft message.
     Ignore,
-    /// Drop the Raft message, and notify the sender that this voter's log doesn't contain the sender's log
-    /// position.
+    /// Drop the Raft message, and notify the sender that this voter's log doesn't contain the
+    /// sender's log position.
     Dispute,
     /// Stop this Raft voter with a fatal error, because its log contradicts the leader's.
     Stop(FatalError),
 }
 
-/// The properties of the local Raft log that incoming messages are checked against, to detect forked or lost
-/// history.
+/// The properties of the local Raft log that incoming messages are checked against, to detect
+/// forked or lost history.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct OwnLog<'a> {
     pub(super) identity: &'a ClusterIdentity,
@@ -52,7 +53,8 @@ impl Header {
         numbers.into_iter().flatten().flat_map(u64::to_be_bytes).collect()
     }
 
-    /// Decodes the header at the start of a Raft message. Returns the header and the remaining bytes.
+    /// Decodes the header at the start of a Raft message. Returns the header and the remaining
+    /// bytes.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Header, &[u8])> {
         let (sender, rest) = bytes.split_first_chunk()?;
         let (disputed, rest) = rest.split_first_chunk()?;
@@ -72,13 +74,16 @@ fn decode_position(bytes: &[u8; POSITION_BYTES]) -> LogPosition {
     }
 }
 
-/// Decides how to handle a Raft message from the same cluster. If the leader's and a follower's log histories
-/// differ, the follower stops and keeps its data intact.
+/// Decides how to handle a Raft message from the same cluster. If the leader's and a follower's log
+/// histories differ, the follower stops and keeps its data intact.
 pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message) -> Verdict {
     let kind = message.get_msg_type();
     let leader = message.from;
     let is_from_leader = message.term >= own.term
-        && matches!(kind, MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot);
+        && matches!(
+            kind,
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
+        );
     let contains = |position: &LogPosition| own.identity.check_contains(Some(position)).is_ok();
     let applied = own.identity.position().map_or(0, |position| position.index);
     let is_foreign = header.sender.index <= applied && !contains(&header.sender);
@@ -90,15 +95,18 @@ pub(super) fn check_message(own: OwnLog<'_>, header: &Header, message: &Message)
         Some(_) if is_foreign => Verdict::Dispute,
         Some(_) => Verdict::Ignore,
         // A heartbeat's commit index is never beyond what its receiver has acknowledged.
-        None if is_from_leader && kind == MessageType::MsgHeartbeat && message.commit > own.last_index => {
+        None if is_from_leader
+            && kind == MessageType::MsgHeartbeat
+            && message.commit > own.last_index =>
+        {
             Verdict::Stop(FatalError::LostEntries {
                 leader,
                 acknowledged: message.commit,
                 last: own.last_index,
             })
         }
-        // The follower has committed more than this leader ever had. The leader's first command will reveal
-        // the fork to the follower.
+        // The follower has committed more than this leader ever had. The leader's first command
+        // will reveal the fork to the follower.
         None if kind == MessageType::MsgAppendResponse
             && message.term == own.term
             && message.index > own.last_index =>

@@ -1,43 +1,47 @@
-//! The outputs of the sans-I/O Raft replica, which its caller must perform in order: write to disk, then send
-//! messages, then respond to clients.
+//! The outputs of the sans-I/O Raft replica, which its caller must perform in order: write to disk,
+//! then send messages, then respond to clients.
+
+use std::sync::Arc;
 
 use super::SnapshotDraft;
 use crate::outcome::OpResult;
 use crate::outcome::{AffectedNodes, Change};
-use std::sync::Arc;
 
-/// The I/O work that results from a Raft replica's latest inputs. The caller must handle the fields in order,
-/// and must stop if writing to disk fails.
+/// The I/O work that results from a Raft replica's latest inputs. The caller must handle the fields
+/// in order, and must stop if writing to disk fails.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// A Raft leader's messages to its followers, which may be sent before or while the `persist` field is
-    /// written to disk. The followers' disks then work in parallel with the leader's (Ongaro's thesis,
-    /// 10.2.1).
+    /// A Raft leader's messages to its followers, which may be sent before or while the `persist`
+    /// field is written to disk. The followers' disks then work in parallel with the leader's
+    /// (Ongaro's thesis, 10.2.1).
     pub early: Vec<Envelope>,
-    /// The Raft data to write to disk before any messages (except `early` ones) or responses are sent.
+    /// The Raft data to write to disk before any messages (except `early` ones) or responses are
+    /// sent.
     pub persist: Persist,
-    /// Raft messages to send once the `persist` field is on disk. Losing them is harmless, but sending them
-    /// earlier is not.
+    /// Raft messages to send once the `persist` field is on disk. Losing them is harmless, but
+    /// sending them earlier is not.
     pub messages: Vec<Envelope>,
     /// Responses to Raft proposals, to deliver after the Raft messages in `messages` are sent.
     pub responses: Vec<ProposalResponse>,
     /// Linearizable reads that may now be served from this scheduler's copy of the cluster state.
     pub reads: Vec<ReadResponse>,
-    /// The changes that each applied Raft log entry made to the cluster state, for notifying watchers.
+    /// The changes that each applied Raft log entry made to the cluster state, for notifying
+    /// watchers.
     pub applied: Vec<AppliedEntry>,
     /// A copy of the cluster state if a Raft snapshot is due, to be serialized in the background.
     pub draft: Option<SnapshotDraft>,
-    /// Whether the whole cluster state was replaced by a Raft snapshot from the leader. Watchers have then
-    /// missed changes and must resync.
+    /// Whether the whole cluster state was replaced by a Raft snapshot from the leader. Watchers
+    /// have then missed changes and must resync.
     pub restored: bool,
 }
 
-/// The Raft data that must be on disk before the messages and responses that depend on it are sent. Write it
-/// in one transaction, in field order.
+/// The Raft data that must be on disk before the messages and responses that depend on it are sent.
+/// Write it in one transaction, in field order.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Persist {
-    /// Replaces the Raft snapshot and all log entries on disk. For a snapshot that this scheduler took
-    /// itself, these are the bytes of [`super::EncodedSnapshot`], which the caller may have written already.
+    /// Replaces the Raft snapshot and all log entries on disk. For a snapshot that this scheduler
+    /// took itself, these are the bytes of [`super::EncodedSnapshot`], which the caller may have
+    /// written already.
     pub snapshot: Option<Arc<Vec<u8>>>,
     /// Raft log entries to store, replacing all stored entries from the first one's index onward.
     pub entries: Vec<LogEntry>,
@@ -56,11 +60,13 @@ impl Persist {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
     pub index: u64,
-    /// The encoded Raft log entry. Storage treats it as opaque, and passes it back unchanged after a restart.
+    /// The encoded Raft log entry. Storage treats it as opaque, and passes it back unchanged after
+    /// a restart.
     pub bytes: Vec<u8>,
 }
 
-/// The Raft data that a scheduler reads back from disk at startup. It is opaque to the storage layer.
+/// The Raft data that a scheduler reads back from disk at startup. It is opaque to the storage
+/// layer.
 #[derive(Debug, Clone, Default)]
 pub struct Recovered {
     pub snapshot: Option<Vec<u8>>,
@@ -76,12 +82,13 @@ pub struct Envelope {
     pub to: u64,
     /// The encoded Raft message, to pass to the recipient's [`super::RaftReplica::step`].
     pub bytes: Vec<u8>,
-    /// Whether the message contains a Raft snapshot. If so, the code that sends it must report the delivery
-    /// result with [`super::RaftReplica::snapshot_sent`].
+    /// Whether the message contains a Raft snapshot. If so, the code that sends it must report the
+    /// delivery result with [`super::RaftReplica::snapshot_sent`].
     pub snapshot: bool,
 }
 
-/// Identifies a pending Raft proposal or linearizable read, so that its response can be matched to it.
+/// Identifies a pending Raft proposal or linearizable read, so that its response can be matched to
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
@@ -108,7 +115,8 @@ pub enum LeadershipLost {
     Dropped,
     /// This scheduler lost Raft leadership before it learned the outcome of the proposal or read.
     #[error(
-        "the leader changed; the command may or may not have been applied, so retry it with the same request id"
+        "the leader changed; the command may or may not have been applied, so retry it with the \
+         same request id"
     )]
     Unknown,
 }
@@ -117,8 +125,8 @@ pub enum LeadershipLost {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadResponse {
     pub ticket: Ticket,
-    /// The Raft log index that a scheduler must have applied to serve the linearizable read. This scheduler
-    /// has already applied it. An error if leadership was lost.
+    /// The Raft log index that a scheduler must have applied to serve the linearizable read. This
+    /// scheduler has already applied it. An error if leadership was lost.
     pub index: Result<u64, LeadershipLost>,
 }
 
@@ -130,6 +138,7 @@ pub struct AppliedEntry {
     pub clock_ms: u64,
     /// The API objects (workloads, tasks and so on) that the Raft log entry wrote or removed.
     pub changes: Vec<Change>,
-    /// The nodes whose assignments (what each must run and know) the Raft log entry may have changed.
+    /// The nodes whose assignments (what each must run and know) the Raft log entry may have
+    /// changed.
     pub affected: AffectedNodes,
 }

@@ -1,8 +1,9 @@
 //! Errors of the Raft replica.
 
+use dray_model::{ClusterCidr, ClusterId};
+
 use crate::codec::{DecodeError, EncodeError};
 use crate::version::ClusterVersion;
-use dray_model::{ClusterCidr, ClusterId};
 
 /// An error starting or bootstrapping a scheduler's Raft replica.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +23,8 @@ pub enum StartError {
     Version(#[from] UnsupportedClusterVersion),
     /// The configured IP address range (`cluster_cidr`) differs from the one in the Raft log.
     #[error(
-        "cluster {cluster} uses the address range {stored}, but cluster_cidr is {configured}; the range can't be changed"
+        "cluster {cluster} uses the address range {stored}, but cluster_cidr is {configured}; the \
+         range can't be changed"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     CidrMismatch { cluster: ClusterId, stored: ClusterCidr, configured: ClusterCidr },
@@ -49,8 +51,8 @@ pub enum StartError {
 /// The cluster version is newer than this scheduler supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this scheduler is too old: the cluster is at version {current}, but it supports only versions up to {supported}; install the \
-     release that the other schedulers run"
+    "this scheduler is too old: the cluster is at version {current}, but it supports only \
+     versions up to {supported}; install the release that the other schedulers run"
 )]
 pub struct UnsupportedClusterVersion {
     /// The cluster's current version.
@@ -59,8 +61,8 @@ pub struct UnsupportedClusterVersion {
     pub supported: ClusterVersion,
 }
 
-/// An error that must stop the scheduler, because continuing could make the schedulers' copies of the cluster
-/// state diverge.
+/// An error that must stop the scheduler, because continuing could make the schedulers' copies of
+/// the cluster state diverge.
 #[derive(Debug, thiserror::Error)]
 pub enum FatalError {
     #[error("failed to decode Raft log entry {index}")]
@@ -72,7 +74,8 @@ pub enum FatalError {
     /// The cluster version is newer than this scheduler supports.
     #[error(transparent)]
     Version(#[from] UnsupportedClusterVersion),
-    /// raft-rs rejected a membership change that the state machine has applied, which indicates a bug.
+    /// raft-rs rejected a membership change that the state machine has applied, which indicates a
+    /// bug.
     #[error("failed to change the Raft membership")]
     Membership(#[source] raft::Error),
     /// A Raft snapshot from the leader can't be decoded.
@@ -83,32 +86,37 @@ pub enum FatalError {
     Encode(#[from] EncodeError),
     /// This scheduler computed a different cluster state than the leader from the same Raft log.
     #[error(
-        "state diverged at log entry {index}: this scheduler has hash {own:016x}, but the leader has {leaders:016x}"
+        "state diverged at log entry {index}: this scheduler has hash {own:016x}, but the leader \
+         has {leaders:016x}"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     Diverged { index: u64, own: u64, leaders: u64 },
     /// This voter's Raft log lacks entries that it has acknowledged to the leader.
     #[error(
-        "this scheduler acknowledged log entry {acknowledged} to scheduler {leader}, but its log ends at entry {last}: its data \
-         directory is an outdated copy"
+        "this scheduler acknowledged log entry {acknowledged} to scheduler {leader}, but its log \
+         ends at entry {last}: its data directory is an outdated copy"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     LostEntries { leader: u64, acknowledged: u64, last: u64 },
     /// The Raft log has forked: two schedulers committed different entries at the same index.
     #[error(
-        "this scheduler and scheduler {leader} committed different log entries at or before index {index}: a scheduler's \
-         data directory was restored from an old backup, and this scheduler may have the only complete log"
+        "this scheduler and scheduler {leader} committed different log entries at or before index \
+         {index}: a scheduler's data directory was restored from an old backup, and this \
+         scheduler may have the only complete log"
     )]
     #[expect(missing_docs, reason = "the message explains each field")]
     Forked { leader: u64, index: u64 },
 }
 
 impl FatalError {
-    /// Whether this error means that the scheduler must not rejoin Raft with the same data directory. If it
-    /// simply restarted, it could vote with its faulty log before it detects the fault again.
+    /// Whether this error means that the scheduler must not rejoin Raft with the same data
+    /// directory. If it simply restarted, it could vote with its faulty log before it detects the
+    /// fault again.
     pub fn needs_quarantine(&self) -> bool {
         match self {
-            FatalError::Diverged { .. } | FatalError::LostEntries { .. } | FatalError::Forked { .. } => true,
+            FatalError::Diverged { .. }
+            | FatalError::LostEntries { .. }
+            | FatalError::Forked { .. } => true,
             FatalError::Entry { .. }
             | FatalError::Version(_)
             | FatalError::Membership(_)
@@ -151,12 +159,14 @@ pub enum SubmitError {
         /// The Raft id of the leader, if it is known.
         leader: Option<u64>,
     },
-    /// The leader hasn't applied the entries of earlier terms or an earlier membership change yet, or is handing over
-    /// its leadership.
+    /// The leader hasn't applied the entries of earlier terms or an earlier membership change yet,
+    /// or is handing over its leadership.
     #[error("the leader is not ready; retry shortly")]
     NotReady,
     /// The operation requires a higher cluster version.
-    #[error("this operation requires cluster version {needs}, but the cluster is at version {current}")]
+    #[error(
+        "this operation requires cluster version {needs}, but the cluster is at version {current}"
+    )]
     VersionTooLow {
         /// The cluster version that the proposed operation requires.
         needs: ClusterVersion,

@@ -1,6 +1,6 @@
-//! The raft-rs storage: an in-memory mirror of the on-disk Raft log, starting shortly before the latest Raft
-//! snapshot. The caller keeps the disk in step by writing each [`super::Persist`] before it acts on any other
-//! output of Raft.
+//! The raft-rs storage: an in-memory mirror of the on-disk Raft log, starting shortly before the
+//! latest Raft snapshot. The caller keeps the disk in step by writing each [`super::Persist`]
+//! before it acts on any other output of Raft.
 
 use raft::prelude::{Entry, HardState, Snapshot};
 use raft::storage::RaftState;
@@ -27,8 +27,8 @@ impl MemoryLog {
         MemoryLog { hard_state, snapshot, base: at, entries: Vec::new() }
     }
 
-    /// Loads the Raft log entries and hard state persisted before a restart. Entries that the Raft snapshot
-    /// covers are skipped.
+    /// Loads the Raft log entries and hard state persisted before a restart. Entries that the Raft
+    /// snapshot covers are skipped.
     pub(super) fn recover(&mut self, entries: Vec<Entry>, hard_state: Option<HardState>) {
         let covered = self.base.0;
         let mut rest = entries.into_iter().skip_while(|entry| entry.index <= covered).peekable();
@@ -99,8 +99,8 @@ impl MemoryLog {
         self.snapshot = snapshot;
     }
 
-    /// Installs a Raft snapshot that this scheduler took, and drops the log entries that it covers except for
-    /// the last `keep`, as far as those fit into [`KEPT_BYTES_MAX`].
+    /// Installs a Raft snapshot that this scheduler took, and drops the log entries that it covers
+    /// except for the last `keep`, as far as those fit into [`KEPT_BYTES_MAX`].
     pub(super) fn compact(&mut self, snapshot: Snapshot, keep: u64) {
         let covered = snapshot.get_metadata().index;
         let newest_first = self.entries.iter().rev().skip_while(|entry| entry.index > covered);
@@ -116,7 +116,8 @@ impl MemoryLog {
         }
     }
 
-    /// Converts a Raft log index to a position in the in-memory `entries` vector. It may be out of bounds.
+    /// Converts a Raft log index to a position in the in-memory `entries` vector. It may be out of
+    /// bounds.
     fn offset(&self, index: u64) -> Option<usize> {
         usize::try_from(index.checked_sub(self.first())?).ok()
     }
@@ -135,7 +136,10 @@ fn count_within<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: usize) 
 
 impl Storage for MemoryLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), self.snapshot.get_metadata().get_conf_state().clone()))
+        Ok(RaftState::new(
+            self.hard_state.clone(),
+            self.snapshot.get_metadata().get_conf_state().clone(),
+        ))
     }
 
     fn entries(
@@ -160,7 +164,8 @@ impl Storage for MemoryLog {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        let missing = if index < self.base.0 { StorageError::Compacted } else { StorageError::Unavailable };
+        let missing =
+            if index < self.base.0 { StorageError::Compacted } else { StorageError::Unavailable };
         self.term_of(index).ok_or(raft::Error::Store(missing))
     }
 

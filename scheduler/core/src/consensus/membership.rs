@@ -1,11 +1,12 @@
-//! Membership changes in Raft. A change is an ordinary command in a configuration entry. Once the state machine has
-//! applied or refused it, Raft's configuration is made to match the state.
+//! Membership changes in Raft. A change is an ordinary command in a configuration entry. Once the
+//! state machine has applied or refused it, Raft's configuration is made to match the state.
+
+use raft::prelude::{ConfChange, ConfChangeType, ConfState};
+use raft::{ProgressState, StateRole};
 
 use super::{FatalError, RaftReplica, SubmitError};
 use crate::command::{Command, Op};
 use crate::membership::{Members, MembershipChange};
-use raft::prelude::{ConfChange, ConfChangeType, ConfState};
-use raft::{ProgressState, StateRole};
 
 /// A learner is promoted once it lacks at most this many committed entries.
 const PROMOTION_LAG_MAX: u64 = 100;
@@ -26,8 +27,8 @@ pub(super) fn conf_change(members: &Members, id: u64) -> ConfChange {
 }
 
 impl RaftReplica {
-    /// Checks that the leader can propose `change` now. A leader that is to be removed hands over its leadership
-    /// instead, so that the cluster doesn't wait for an election timeout.
+    /// Checks that the leader can propose `change` now. A leader that is to be removed hands over
+    /// its leadership instead, so that the cluster doesn't wait for an election timeout.
     pub(super) fn prepare_change(&mut self, change: &MembershipChange) -> Result<(), SubmitError> {
         if self.raw.raft.has_pending_conf() {
             return Err(SubmitError::NotReady);
@@ -35,11 +36,14 @@ impl RaftReplica {
         let MembershipChange::Remove { id, unavailable } = change else { return Ok(()) };
         // The state machine will refuse the change.
         let Ok(remaining) = self.state.members().with(change) else { return Ok(()) };
-        let progress =
-            |id: &u64| self.raw.raft.prs().get(*id).filter(|one| one.state == ProgressState::Replicate);
+        let progress = |id: &u64| {
+            self.raw.raft.prs().get(*id).filter(|one| one.state == ProgressState::Replicate)
+        };
         // The scheduler that made the request may reach voters that the leader doesn't.
-        let following: Vec<u64> =
-            remaining.voters().filter(|id| !unavailable.contains(id) && progress(id).is_some()).collect();
+        let following: Vec<u64> = remaining
+            .voters()
+            .filter(|id| !unavailable.contains(id) && progress(id).is_some())
+            .collect();
         if 2 * following.len() <= remaining.voters().count() {
             return Err(SubmitError::NotReady);
         }
@@ -51,8 +55,8 @@ impl RaftReplica {
         Ok(())
     }
 
-    /// On the leader, proposes to promote a learner that has caught up. A promotion can't lose the quorum, because
-    /// the new voter is available.
+    /// On the leader, proposes to promote a learner that has caught up. A promotion can't lose the
+    /// quorum, because the new voter is available.
     pub(super) fn promote_learner(&mut self) {
         let raft = &self.raw.raft;
         let has_caught_up = |id: &u64| {
@@ -76,7 +80,8 @@ impl RaftReplica {
         for change in &changes {
             self.raw.apply_conf_change(change).map_err(FatalError::Membership)?;
         }
-        // A scheduler can be elected while its own removal is in the log. raft-rs would let it remain the leader.
+        // A scheduler can be elected while its own removal is in the log. raft-rs would let it
+        // remain the leader.
         if self.raw.raft.state == StateRole::Leader && !self.raw.raft.promotable() {
             self.raw.raft.become_follower(self.term(), raft::INVALID_ID);
         }

@@ -1,6 +1,12 @@
 //! Continues a cluster with this scheduler as its only member, from a backup or from its own log.
 //!
-//! Either may lack entries that nodes have acted on, so the cluster starts on hold; see [`crate::admission`].
+//! Either may lack entries that nodes have acted on, so the cluster starts on hold; see
+//! [`crate::admission`].
+
+use std::net::SocketAddr;
+
+use prost_raft::Message as _;
+use raft::prelude::Snapshot;
 
 use super::setup::{check_config, decode, snapshot_of};
 use super::timeouts::mix;
@@ -8,12 +14,9 @@ use super::{RaftConfig, RaftReplica, StartError, check_version, command_of, lead
 use crate::apply::apply;
 use crate::codec;
 use crate::state::State;
-use prost_raft::Message as _;
-use raft::prelude::Snapshot;
-use std::net::SocketAddr;
 
-/// How far the log index skips ahead. Indexes serve as etags, watch positions and directory names, so those of the lost
-/// entries must not come again.
+/// How far the log index skips ahead. Indexes serve as etags, watch positions and directory names,
+/// so those of the lost entries must not come again.
 const INDEX_GAP: u64 = 1_000_000_000;
 /// How far the term skips ahead, so that a leader that was added after the backup is outdated too.
 const TERM_GAP: u64 = 1_000_000;
@@ -40,8 +43,8 @@ impl Backup {
 }
 
 impl RaftReplica {
-    /// Makes an empty replica, at `address`, the only voter of the cluster in `backup`. The next [`super::Effects`]
-    /// persist it.
+    /// Makes an empty replica, at `address`, the only voter of the cluster in `backup`. The next
+    /// [`super::Effects`] persist it.
     ///
     /// # Errors
     /// The replica isn't empty. Nothing is changed.
@@ -55,7 +58,8 @@ impl RaftReplica {
         self.continue_alone(backup, address, now_ms)
     }
 
-    /// Makes this replica, at `address`, the only voter of its cluster. The next [`super::Effects`] persist it.
+    /// Makes this replica, at `address`, the only voter of its cluster. The next [`super::Effects`]
+    /// persist it.
     ///
     /// # Errors
     /// The replica is empty, or knows a leader. Nothing is changed.
@@ -64,16 +68,23 @@ impl RaftReplica {
         if self.leader().is_some() {
             return Err(StartError::HasLeader);
         }
-        // The last entries may have been committed, and acknowledged, without this replica hearing of it.
+        // The last entries may have been committed, and acknowledged, without this replica hearing
+        // of it.
         let mut state = self.state.clone();
-        for entry in self.raw.store().after(state.applied()).filter(|entry| !entry.data.is_empty()) {
+        for entry in self.raw.store().after(state.applied()).filter(|entry| !entry.data.is_empty())
+        {
             state.identity_mut().record(leadership_of(entry), entry.index);
             apply(&mut state, entry.index, &command_of(entry)?);
         }
         self.continue_alone(Backup { state, term: self.term() }, address, now_ms)
     }
 
-    fn continue_alone(&mut self, backup: Backup, address: SocketAddr, now_ms: u64) -> Result<(), StartError> {
+    fn continue_alone(
+        &mut self,
+        backup: Backup,
+        address: SocketAddr,
+        now_ms: u64,
+    ) -> Result<(), StartError> {
         let Backup { mut state, term } = backup;
         let index = state.applied() + INDEX_GAP;
         state.begin(index, now_ms);

@@ -1,5 +1,12 @@
 //! Configuration and bootstrap of a Raft voter.
 
+use std::net::SocketAddr;
+
+use dray_model::ClusterId;
+use dray_model::address::ClusterCidr;
+use raft::ReadOnlyOption;
+use raft::prelude::Snapshot;
+
 use super::StartError;
 use super::membership::conf_state;
 use super::timeouts::mix;
@@ -8,11 +15,6 @@ use crate::codec::{self, EncodeError};
 use crate::membership::Members;
 use crate::state::{ClusterIdentity, State, StateTables};
 use crate::version::ClusterVersion;
-use dray_model::ClusterId;
-use dray_model::address::ClusterCidr;
-use raft::ReadOnlyOption;
-use raft::prelude::Snapshot;
-use std::net::SocketAddr;
 
 /// The configuration of a Raft replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,22 +27,22 @@ pub struct RaftConfig {
     pub election_ticks: usize,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Number of applied log entries between Raft snapshots. The interval grows if the cluster has more tasks
-    /// than this number.
+    /// Number of applied log entries between Raft snapshots. The interval grows if the cluster has
+    /// more tasks than this number.
     pub snapshot_every: u64,
-    /// Number of log entries kept from before the latest Raft snapshot, so that slightly lagging followers
-    /// can catch up without being sent the snapshot.
+    /// Number of log entries kept from before the latest Raft snapshot, so that slightly lagging
+    /// followers can catch up without being sent the snapshot.
     pub entries_kept: u64,
-    /// Raft ticks between checks that all schedulers have the same cluster state. A check is skipped if
-    /// nothing has changed.
+    /// Raft ticks between checks that all schedulers have the same cluster state. A check is
+    /// skipped if nothing has changed.
     pub compare_ticks: usize,
-    /// A random number that distinguishes this scheduler process from all others, including earlier runs of
-    /// the same scheduler.
+    /// A random number that distinguishes this scheduler process from all others, including earlier
+    /// runs of the same scheduler.
     pub nonce: u64,
     /// Seed for the election timeouts. Must differ between voters.
     pub seed: u64,
-    /// The highest cluster version that this voter supports: [`ClusterVersion::LATEST`], unless an operator pins a
-    /// lower one or a test uses a higher one.
+    /// The highest cluster version that this voter supports: [`ClusterVersion::LATEST`], unless an
+    /// operator pins a lower one or a test uses a higher one.
     pub max_version: ClusterVersion,
 }
 
@@ -66,14 +68,15 @@ pub(super) fn raft_config(config: &RaftConfig, applied: u64) -> raft::Config {
         max_size_per_msg: super::appends::MESSAGE_BYTES_MAX,
         max_inflight_msgs: 256,
         max_uncommitted_size: 64 << 20,
-        // Committed entries are applied in one batch; a larger one would delay the leader's heartbeats.
+        // Committed entries are applied in one batch; a larger one would delay the leader's
+        // heartbeats.
         max_committed_size_per_ready: 128 << 10,
         ..raft::Config::default()
     }
 }
 
-/// The Raft snapshot of an empty data directory, at index 1 and term 1. It lists no voters, so Raft never starts an
-/// election.
+/// The Raft snapshot of an empty data directory, at index 1 and term 1. It lists no voters, so Raft
+/// never starts an election.
 pub(super) fn empty_snapshot(config: &RaftConfig) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
     apply_noop(&mut state, 1);
@@ -81,7 +84,10 @@ pub(super) fn empty_snapshot(config: &RaftConfig) -> Result<Snapshot, EncodeErro
 }
 
 /// The first Raft snapshot of a new cluster, whose only voter is this scheduler.
-pub(super) fn first_snapshot(config: &RaftConfig, address: SocketAddr) -> Result<Snapshot, EncodeError> {
+pub(super) fn first_snapshot(
+    config: &RaftConfig,
+    address: SocketAddr,
+) -> Result<Snapshot, EncodeError> {
     let mut state = State::new(config.cidr);
     apply_noop(&mut state, 1);
     *state.identity_mut() = ClusterIdentity::new(ClusterId(mix(config.nonce)));

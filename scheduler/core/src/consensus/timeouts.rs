@@ -1,12 +1,13 @@
 //! Seeded election timeouts. raft-rs draws them from the thread-local RNG, but simulations must be
 //! reproducible.
 
-use super::log::MemoryLog;
 use raft::RawNode;
 
-/// Overrides the election timeout that raft-rs drew with one derived from the seed and the term, so that
-/// simulations are reproducible. Call after every input to Raft. The timeout is constant within a term, and
-/// changes when a failed election starts a new term.
+use super::log::MemoryLog;
+
+/// Overrides the election timeout that raft-rs drew with one derived from the seed and the term, so
+/// that simulations are reproducible. Call after every input to Raft. The timeout is constant
+/// within a term, and changes when a failed election starts a new term.
 pub(super) fn enforce_timeout(raw: &mut RawNode<MemoryLog>, seed: u64) {
     let ticks = raw.raft.election_timeout();
     let spread = mix(seed ^ mix(raw.raft.term)) % ticks as u64;

@@ -1,20 +1,26 @@
 //! Renders the ingress's Caddyfile.
 //!
-//! The file is a list of sections: the global options, and one for each host. Each starts with a comment that names it,
-//! so the stored file is also the record of each section's last valid version.
+//! The file is a list of sections: the global options, and one for each host. Each starts with a
+//! comment that names it, so the stored file is also the record of each section's last valid
+//! version.
 
-use super::{Site, prefix};
-use crate::hash::digest_of;
-use crate::state::State;
-use dray_model::ingress::{BackendProtocol, IngressRoute, STATUS_PORT, TASKS_REFRESH_INTERVAL, TlsMode};
-use dray_model::spec::SessionAffinity;
-use dray_model::{Workload, namespace};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
+use dray_model::ingress::{
+    BackendProtocol, IngressRoute, STATUS_PORT, TASKS_REFRESH_INTERVAL, TlsMode,
+};
+use dray_model::spec::SessionAffinity;
+use dray_model::{Workload, namespace};
+
+use super::{Site, prefix};
+use crate::hash::digest_of;
+use crate::state::State;
+
 const SECTION_MARK: &str = "# section ";
-/// The name of the section with the global options. It sorts before every host's, as Caddy requires.
+/// The name of the section with the global options. It sorts before every host's, as Caddy
+/// requires.
 pub const OPTIONS: &str = "(options)";
 const STATUS: &str = "(status)";
 /// Caddy would answer other hosts with an empty 200, also a known one with a trailing dot.
@@ -52,34 +58,45 @@ impl Caddyfile {
             ":{STATUS_PORT} {{\n\trespond /healthz 200\n\trespond {} 200\n\trespond 404\n}}\n{OTHER_HOSTS}",
             self.status_path()
         );
-        let all = self.0.iter().map(|(name, body)| (name.as_str(), body)).chain([(STATUS, &status)]);
-        all.map(|(name, body)| format!("{SECTION_MARK}{name}\n{body}")).collect::<Vec<_>>().join("\n")
+        let all =
+            self.0.iter().map(|(name, body)| (name.as_str(), body)).chain([(STATUS, &status)]);
+        all.map(|(name, body)| format!("{SECTION_MARK}{name}\n{body}"))
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 }
 
 /// Renders the global options, with the operator's `own`.
 ///
-/// Any task could reconfigure Caddy through its admin API. HTTP/3 is off, because the ingress's UDP port isn't open.
+/// Any task could reconfigure Caddy through its admin API. HTTP/3 is off, because the ingress's UDP
+/// port isn't open.
 pub fn options(own: &str) -> String {
     let servers = if own.lines().any(|line| line.trim_start().starts_with("servers")) {
         ""
     } else {
         "\tservers {\n\t\tprotocols h1 h2\n\t}\n"
     };
-    format!("{{\n\tadmin off\n\tpersist_config off\n\tskip_install_trust\n{servers}{}}}\n", indented(own, 1))
+    format!(
+        "{{\n\tadmin off\n\tpersist_config off\n\tskip_install_trust\n{servers}{}}}\n",
+        indented(own, 1)
+    )
 }
 
 impl Site<'_> {
-    /// The name of the host's section. It has the namespace, so that a host's next owner inherits no routes.
+    /// The name of the host's section. It has the namespace, so that a host's next owner inherits
+    /// no routes.
     pub fn section(&self) -> String {
         format!("{}/{}", self.namespace, self.host)
     }
 
-    /// Renders the host's section. `pem_path` is the file with the certificate and key from its secret.
+    /// Renders the host's section. `pem_path` is the file with the certificate and key from its
+    /// secret.
     pub fn render(&self, pem_path: &str) -> String {
         let host = self.host;
         let mut text = match self.tls() {
-            _ if self.tls_secret().is_some() => format!("https://{host} {{\n\ttls {pem_path} {pem_path}\n"),
+            _ if self.tls_secret().is_some() => {
+                format!("https://{host} {{\n\ttls {pem_path} {pem_path}\n")
+            }
             TlsMode::Auto => format!("https://{host} {{\n"),
             TlsMode::Internal => format!("https://{host} {{\n\ttls internal\n"),
             TlsMode::None => format!("http://{host} {{\n"),
@@ -89,13 +106,16 @@ impl Site<'_> {
             let body = indented(&handler(workload, route, self.state.cidr().resolver()), 2);
             // Caddy keeps the order of matchers that have two paths.
             let exact = if prefix.is_empty() { "/" } else { prefix };
-            let _ = write!(text, "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n");
+            let _ = write!(
+                text,
+                "\t@route{i} path {exact} {prefix}/*\n\thandle @route{i} {{\n{body}\t}}\n"
+            );
         }
         text + "\thandle {\n\t\trespond 404\n\t}\n}\n" + &self.redirect().unwrap_or_default()
     }
 
-    /// Renders the redirect to an HTTPS port other than 443. A client that hasn't named the HTTP port comes
-    /// through a router, which is taken to forward port 443 too.
+    /// Renders the redirect to an HTTPS port other than 443. A client that hasn't named the HTTP
+    /// port comes through a router, which is taken to forward port 443 too.
     fn redirect(&self) -> Option<String> {
         let [http, https] = super::published_ports(self.state);
         let https = https.filter(|port| *port != 443 && self.tls() != TlsMode::None)?;
@@ -112,8 +132,8 @@ impl Site<'_> {
     }
 }
 
-/// Whether all workloads to which a rendered section leads still exist. The name of one that doesn't would be resolved
-/// outside the cluster.
+/// Whether all workloads to which a rendered section leads still exist. The name of one that
+/// doesn't would be resolved outside the cluster.
 pub fn has_its_backends(state: &State, section: &str) -> bool {
     let names = section.split("dynamic a tasks.").skip(1).filter_map(|rest| rest.split_once(". "));
     names
@@ -123,10 +143,10 @@ pub fn has_its_backends(state: &State, section: &str) -> bool {
 
 /// Renders what a route does with a request.
 ///
-/// Caddy asks DNS for the ready tasks, so that a task's start or stop needs no reload. If there is none, it tries the
-/// service IP until one is ready. It does so too while the agent restarts, because a query over TCP is then
-/// refused at once. Without `stream_close_delay`, a reload would close every WebSocket. A task that is
-/// frozen or cut off delays a request by `dial_timeout`.
+/// Caddy asks DNS for the ready tasks, so that a task's start or stop needs no reload. If there is
+/// none, it tries the service IP until one is ready. It does so too while the agent restarts,
+/// because a query over TCP is then refused at once. Without `stream_close_delay`, a reload would
+/// close every WebSocket. A task that is frozen or cut off delays a request by `dial_timeout`.
 fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> String {
     let mut text = format!("{}\n", route.directives);
     if route.strip_prefix && !prefix(route).is_empty() {
@@ -140,7 +160,8 @@ fn handler(workload: &Workload, route: &IngressRoute, resolver: Ipv4Addr) -> Str
         );
     };
     let name = namespace::absolute(workload.name.as_str(), dray_model::ingress::NAMESPACE);
-    let fallback = workload.service_ip.map(|address| format!("{address}:{port} ")).unwrap_or_default();
+    let fallback =
+        workload.service_ip.map(|address| format!("{address}:{port} ")).unwrap_or_default();
     let versions = match route.protocol {
         BackendProtocol::Http => "",
         BackendProtocol::Grpc => "\t\tversions h2c\n",

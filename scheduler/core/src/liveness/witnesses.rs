@@ -1,26 +1,30 @@
-//! Chooses the witness nodes, which agents query before renewing their own leases while there is no Raft
-//! leader.
+//! Chooses the witness nodes, which agents query before renewing their own leases while there is no
+//! Raft leader.
+use std::collections::BTreeSet;
+
+use dray_model::Node;
+use dray_model::ids::NodeName;
+
 use crate::hash::digest;
 use crate::state::State;
 use crate::witness::WITNESS_COUNT;
-use dray_model::Node;
-use dray_model::ids::NodeName;
-use std::collections::BTreeSet;
 
-/// Proposes a new set of witness nodes (which agents query while there is no leader), or `None` if the
-/// current one is as good. Healthy members stay, and vacancies are filled in a deterministic pseudo-random
-/// order.
+/// Proposes a new set of witness nodes (which agents query while there is no leader), or `None` if
+/// the current one is as good. Healthy members stay, and vacancies are filled in a deterministic
+/// pseudo-random order.
 pub(crate) fn propose(state: &State) -> Option<BTreeSet<NodeName>> {
     let witness_sets = state.witnesses();
     let excused = excused(state);
     let is_fit = |node: &Node| node.is_ready() && !node.deleting && Some(&node.name) != excused;
     let retained: Vec<&NodeName> =
         witness_sets.current().filter(|name| state.node(name).is_some_and(is_fit)).collect();
-    let is_complete = retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;
+    let is_complete =
+        retained.len() == WITNESS_COUNT && witness_sets.current().count() == WITNESS_COUNT;
     if is_complete || witness_sets.is_full() {
         return None;
     }
-    let others = state.nodes().values().filter(|node| is_fit(node) && !witness_sets.contains(&node.name));
+    let others =
+        state.nodes().values().filter(|node| is_fit(node) && !witness_sets.contains(&node.name));
     let mut others: Vec<(u64, &NodeName)> =
         others.map(|node| (digest(node.name.as_str().as_bytes()), &node.name)).collect();
     others.sort_unstable();
@@ -54,14 +58,21 @@ mod tests {
         }
         let chosen = propose(&state).unwrap();
         assert_eq!(chosen.len(), WITNESS_COUNT);
-        assert!(["node-1", "node-2", "node-3"].iter().all(|name| chosen.contains(&name.parse().unwrap())));
+        assert!(
+            ["node-1", "node-2", "node-3"]
+                .iter()
+                .all(|name| chosen.contains(&name.parse().unwrap()))
+        );
         testing::run(&mut state, Op::ChooseWitnesses { members: chosen.clone() }).unwrap();
         assert_eq!(propose(&state), None);
         let lost: NodeName = "node-2".parse().unwrap();
         let session = state.session(&lost).unwrap();
         testing::run(&mut state, Op::MarkNodeLost { node: lost.clone(), session }).unwrap();
         let next = propose(&state).unwrap();
-        assert_eq!((next.len(), next.intersection(&chosen).count()), (WITNESS_COUNT, WITNESS_COUNT - 1));
+        assert_eq!(
+            (next.len(), next.intersection(&chosen).count()),
+            (WITNESS_COUNT, WITNESS_COUNT - 1)
+        );
         assert!(!next.contains(&lost));
     }
 }

@@ -1,17 +1,20 @@
 //! Node filtering for one task, including the rules that depend on where other tasks run.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::ids::{NodeName, WorkloadName};
+use dray_model::node_probe::NodeProbe;
+use dray_model::placement::{Affinity, TopologySpread};
+use dray_model::{MemoryBytes, Node, Task};
+
 use super::snapshot::Horizon;
 use super::{ClusterSnapshot, TaskRequirements, check_node_matches, feasible_with};
 use crate::load::Demand;
 use crate::refusal::PlacementBlocker;
 use crate::state::{Reservation, ResourceClaim};
-use dray_model::ids::{NodeName, WorkloadName};
-use dray_model::node_probe::NodeProbe;
-use dray_model::placement::{Affinity, TopologySpread};
-use dray_model::{MemoryBytes, Node, Task};
-use std::collections::{BTreeMap, BTreeSet};
 
-/// One task's requirements and placement rules, resolved against the planner's view of where other tasks run.
+/// One task's requirements and placement rules, resolved against the planner's view of where other
+/// tasks run.
 #[derive(Debug, Clone)]
 pub(crate) struct Constraints {
     pub(crate) needs: TaskRequirements,
@@ -19,8 +22,8 @@ pub(crate) struct Constraints {
     workload: WorkloadName,
     /// Workloads with anti-affinity to or from this task's workload.
     avoided: BTreeSet<WorkloadName>,
-    /// Workloads that the task must run with (`affinity.with`) and that currently have a task to co-locate
-    /// with.
+    /// Workloads that the task must run with (`affinity.with`) and that currently have a task to
+    /// co-locate with.
     partners: Vec<WorkloadName>,
     /// Workloads whose `affinity.with` names this task's workload.
     followers: Vec<WorkloadName>,
@@ -28,7 +31,8 @@ pub(crate) struct Constraints {
     domains: Vec<(TopologySpread, BTreeMap<String, u64>)>,
 }
 
-/// How well a node meets a task's soft placement rules (preferred nodes and spread). Lower is better.
+/// How well a node meets a task's soft placement rules (preferred nodes and spread). Lower is
+/// better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SoftRuleScore {
     pub(crate) unmet_preferences: usize,
@@ -39,16 +43,16 @@ pub(crate) struct SoftRuleScore {
 }
 
 impl SoftRuleScore {
-    /// Returns the part of a node's placement score that outranks load: the user's soft rules, and whether
-    /// the node already runs a task of the same workload.
+    /// Returns the part of a node's placement score that outranks load: the user's soft rules, and
+    /// whether the node already runs a task of the same workload.
     pub(crate) fn above_load(self) -> (usize, u64, bool) {
         (self.unmet_preferences, self.in_domains, self.siblings > 0)
     }
 }
 
 impl Constraints {
-    /// Resolves the placement constraints of a task. Its CPU and memory demand is estimated from its resource
-    /// requests.
+    /// Resolves the placement constraints of a task. Its CPU and memory demand is estimated from
+    /// its resource requests.
     pub(crate) fn new(
         snapshot: &ClusterSnapshot<'_>,
         workload: &WorkloadName,
@@ -61,15 +65,21 @@ impl Constraints {
                 .filter(move |other| list(&other.spec.template.affinity).contains(workload))
                 .map(|other| other.name.clone())
         };
-        let avoided =
-            needs.affinity.away_from.iter().cloned().chain(naming(|rules| &rules.away_from)).collect();
+        let avoided = needs
+            .affinity
+            .away_from
+            .iter()
+            .cloned()
+            .chain(naming(|rules| &rules.away_from))
+            .collect();
         let followers = naming(|rules| &rules.with).collect();
         let can_be_joined = |task: &Task| {
             let stays = state.node_of(task).is_some_and(|node| !node.draining);
             stays && !state.is_vacant(task) && !state.has_exited(task)
         };
-        let runs =
-            |partner: &&WorkloadName| snapshot.adds(partner) || state.tasks_of(partner).any(can_be_joined);
+        let runs = |partner: &&WorkloadName| {
+            snapshot.adds(partner) || state.tasks_of(partner).any(can_be_joined)
+        };
         let partners = needs.affinity.with.iter().filter(runs).cloned().collect();
         let demand = Demand::steady(Reservation::of_requests(needs.amounts).weight);
         let mut new = Constraints {
@@ -86,22 +96,27 @@ impl Constraints {
         new
     }
 
-    /// Counts the workload's other tasks per topology domain (zone, rack and so on). Domains without an
-    /// eligible node are left out, or a strict spread rule would wait for them forever.
-    fn count_domains(&self, snapshot: &ClusterSnapshot<'_>, rule: &TopologySpread) -> BTreeMap<String, u64> {
+    /// Counts the workload's other tasks per topology domain (zone, rack and so on). Domains
+    /// without an eligible node are left out, or a strict spread rule would wait for them forever.
+    fn count_domains(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        rule: &TopologySpread,
+    ) -> BTreeMap<String, u64> {
         let mut domains = BTreeMap::<&String, (u64, bool)>::new();
         for node in snapshot.state().ready_nodes() {
             let Some(value) = node.info.labels.get(&rule.key) else { continue };
             let (count, is_open) = domains.entry(value).or_default();
             *count += self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures);
-            *is_open = *is_open || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
+            *is_open = *is_open
+                || (node.is_schedulable() && check_node_matches(&self.needs, node).is_ok());
         }
         domains.retain(|_, (_, is_open)| *is_open);
         domains.into_iter().map(|(value, (count, _))| (value.clone(), count)).collect()
     }
 
-    /// Whether the task has topology spread rules, so that placing one task changes the scores of other nodes
-    /// for the next.
+    /// Whether the task has topology spread rules, so that placing one task changes the scores of
+    /// other nodes for the next.
     pub(crate) fn has_domains(&self) -> bool {
         !self.domains.is_empty()
     }
@@ -117,15 +132,16 @@ impl Constraints {
         snapshot.held.insert(self.workload.clone());
     }
 
-    /// Whether the task's affinity or spread rules count another task whose placement is only planned. That
-    /// task isn't in the replicated state yet, so `apply` would validate this task's migration without it.
+    /// Whether the task's affinity or spread rules count another task whose placement is only
+    /// planned. That task isn't in the replicated state yet, so `apply` would validate this task's
+    /// migration without it.
     pub(crate) fn counts_held_task(&self, snapshot: &ClusterSnapshot<'_>) -> bool {
         self.partners.iter().any(|partner| snapshot.held.contains(partner))
             || (self.has_domains() && snapshot.held.contains(&self.workload))
     }
 
-    /// Reserves capacity for the task on a node where it will fit once the tasks that are leaving that node
-    /// are gone, and returns that node.
+    /// Reserves capacity for the task on a node where it will fit once the tasks that are leaving
+    /// that node are gone, and returns that node.
     pub(crate) fn reserve_after_departures<'a>(
         &self,
         snapshot: &mut ClusterSnapshot<'a>,
@@ -137,20 +153,22 @@ impl Constraints {
         Some(&node.name)
     }
 
-    /// Reserves capacity on the task's nominated node, where other tasks were preempted for it. Returns the
-    /// node, and whether the task fits now or only once they have left. The task waits for that node because
-    /// capacity elsewhere may have been freed for another task.
+    /// Reserves capacity on the task's nominated node, where other tasks were preempted for it.
+    /// Returns the node, and whether the task fits now or only once they have left. The task waits
+    /// for that node because capacity elsewhere may have been freed for another task.
     pub(crate) fn reserve_nominated<'a>(
         &self,
         snapshot: &mut ClusterSnapshot<'a>,
         task: &Task,
     ) -> Option<(&'a NodeName, Horizon)> {
-        let node =
-            snapshot.state().node(task.nominated_node.as_ref().filter(|name| !snapshot.is_silent(name))?)?;
+        let node = snapshot
+            .state()
+            .node(task.nominated_node.as_ref().filter(|name| !snapshot.is_silent(name))?)?;
         snapshot.remove_stopping();
         self.check(snapshot, node, Horizon::AfterDepartures).ok()?;
-        let when =
-            self.check(snapshot, node, Horizon::Now).map_or(Horizon::AfterDepartures, |()| Horizon::Now);
+        let when = self
+            .check(snapshot, node, Horizon::Now)
+            .map_or(Horizon::AfterDepartures, |()| Horizon::Now);
         self.reserve(snapshot, &node.name);
         Some((&node.name, when))
     }
@@ -169,7 +187,9 @@ impl Constraints {
             self.check_probes(snapshot, node)?;
         }
         feasible_with(&self.needs, node, snapshot.free(node, when))?;
-        if let Some((_, other)) = self.needs.device_clashes.iter().find(|(name, _)| *name == node.name) {
+        if let Some((_, other)) =
+            self.needs.device_clashes.iter().find(|(name, _)| *name == node.name)
+        {
             return Err(PlacementBlocker::DeviceNumbers { task: other.clone() });
         }
         for (resource, &needs) in &self.needs.counted {
@@ -183,7 +203,10 @@ impl Constraints {
             self.check_neighbors(snapshot, node, when)?;
         }
         let load = snapshot.load(&node.name).filter(|_| self.needs.source_node.is_some());
-        match load.map(|load| load.memory_headroom_bytes()).filter(|free| *free < self.demand.memory_bytes) {
+        match load
+            .map(|load| load.memory_headroom_bytes())
+            .filter(|free| *free < self.demand.memory_bytes)
+        {
             Some(free) => Err(PlacementBlocker::MemoryInUse {
                 needs: mebibytes(self.demand.memory_bytes),
                 free: mebibytes(free),
@@ -192,10 +215,16 @@ impl Constraints {
         }
     }
 
-    /// A task goes to a failing node only if it has no better place, since it may still be of some use there.
-    fn check_probes(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> Result<(), PlacementBlocker> {
+    /// A task goes to a failing node only if it has no better place, since it may still be of some
+    /// use there.
+    fn check_probes(
+        &self,
+        snapshot: &ClusterSnapshot<'_>,
+        node: &Node,
+    ) -> Result<(), PlacementBlocker> {
         for probe in node.faults.keys().filter(|probe| self.needs.depends_on(probe)) {
-            let has_choice = self.needs.pinned.is_none() && snapshot.state().failing_percent(probe) < 100;
+            let has_choice =
+                self.needs.pinned.is_none() && snapshot.state().failing_percent(probe) < 100;
             let cuts_connections = self.needs.source_node.is_some() && *probe == NodeProbe::Overlay;
             if has_choice || cuts_connections || *probe == NodeProbe::Disk {
                 return Err(PlacementBlocker::Fault { probe: probe.clone() });
@@ -221,7 +250,11 @@ impl Constraints {
         when: Horizon,
     ) -> Result<(), PlacementBlocker> {
         self.check_affinity_and_spread(snapshot, node)?;
-        match self.avoided.iter().find(|avoided| self.others(snapshot, &node.name, avoided, when) > 0) {
+        match self
+            .avoided
+            .iter()
+            .find(|avoided| self.others(snapshot, &node.name, avoided, when) > 0)
+        {
             Some(workload) => Err(PlacementBlocker::AntiAffinity { workload: workload.clone() }),
             None => Ok(()),
         }
@@ -232,25 +265,27 @@ impl Constraints {
         self.avoided.contains(workload)
     }
 
-    /// Whether the task must run with `workload` and the node has at most one task of that workload left.
+    /// Whether the task must run with `workload` and the node has at most one task of that workload
+    /// left.
     pub(crate) fn depends_on_last(
         &self,
         snapshot: &ClusterSnapshot<'_>,
         node: &NodeName,
         workload: &WorkloadName,
     ) -> bool {
-        self.partners.contains(workload) && snapshot.count(node, workload, Horizon::AfterDepartures) <= 1
+        self.partners.contains(workload)
+            && snapshot.count(node, workload, Horizon::AfterDepartures) <= 1
     }
 
-    /// Whether the node runs a task that must be co-located with this task's workload, but no task of that
-    /// workload.
+    /// Whether the node runs a task that must be co-located with this task's workload, but no task
+    /// of that workload.
     pub(crate) fn is_awaited(&self, snapshot: &ClusterSnapshot<'_>, node: &NodeName) -> bool {
         let has = |workload| self.others(snapshot, node, workload, Horizon::AfterDepartures) > 0;
         self.followers.iter().any(has) && !has(&self.workload)
     }
 
-    /// Checks the inter-task rules that removing tasks from the node can't satisfy: `affinity.with` and
-    /// strict topology spread.
+    /// Checks the inter-task rules that removing tasks from the node can't satisfy: `affinity.with`
+    /// and strict topology spread.
     pub(crate) fn check_affinity_and_spread(
         &self,
         snapshot: &ClusterSnapshot<'_>,
@@ -275,17 +310,23 @@ impl Constraints {
         Ok(())
     }
 
-    /// Scores a node by the task's soft placement rules (preferred nodes and spread). A node that lacks a
-    /// topology spread rule's label ranks below all nodes that have it.
+    /// Scores a node by the task's soft placement rules (preferred nodes and spread). A node that
+    /// lacks a topology spread rule's label ranks below all nodes that have it.
     pub(crate) fn fit(&self, snapshot: &ClusterSnapshot<'_>, node: &Node) -> SoftRuleScore {
         let labels = &node.info.labels;
-        let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels.get(&rule.key)
+        let in_domain = |(rule, counts): &(TopologySpread, BTreeMap<String, u64>)| match labels
+            .get(&rule.key)
         {
             Some(value) => counts.get(value).copied().unwrap_or(0),
             None => u32::MAX.into(),
         };
         SoftRuleScore {
-            unmet_preferences: self.needs.affinity.preferred().filter(|rule| !rule.selects(labels)).count(),
+            unmet_preferences: self
+                .needs
+                .affinity
+                .preferred()
+                .filter(|rule| !rule.selects(labels))
+                .count(),
             in_domains: self.domains.iter().map(in_domain).sum(),
             siblings: self.others(snapshot, &node.name, &self.workload, Horizon::AfterDepartures),
         }

@@ -1,19 +1,23 @@
 //! Plans a drain that has a deadline: the order of the tasks, and how each leaves.
 //!
-//! The highest priority goes first, and within a priority the smallest task, which saves the most tasks. Each is
-//! given the time that those after it don't need, and is then frozen or switched to post-copy.
+//! The highest priority goes first, and within a priority the smallest task, which saves the most
+//! tasks. Each is given the time that those after it don't need, and is then frozen or switched to
+//! post-copy.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, OnTimeout};
+use dray_model::{NodeName, Task};
 
 use super::ClusterSnapshot;
 use super::transfer::{LinkRates, TransferEstimate, finished, transfer_time};
 use crate::state::State;
-use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, OnTimeout};
-use dray_model::{NodeName, Task};
-use std::cmp::Reverse;
-use std::time::Duration;
 
 /// What a migration takes of the drain's time besides its transfer, with several at once.
 const OVERHEAD: Duration = Duration::from_millis(500);
-/// A task that takes longer to transfer gets the network for itself, or none of the large ones might finish.
+/// A task that takes longer to transfer gets the network for itself, or none of the large ones
+/// might finish.
 const SHARED_TRANSFER_MAX: Duration = Duration::from_secs(2);
 /// The longest valid `timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -39,12 +43,16 @@ impl TimeSlot<'_> {
 }
 
 /// Returns the slots of a drain without a deadline.
-pub(super) fn unlimited<'a>(snapshot: &ClusterSnapshot<'a>, tasks: Vec<&'a Task>) -> Vec<TimeSlot<'a>> {
+pub(super) fn unlimited<'a>(
+    snapshot: &ClusterSnapshot<'a>,
+    tasks: Vec<&'a Task>,
+) -> Vec<TimeSlot<'a>> {
     let rates = LinkRates::of(snapshot.state());
     let migration = |task: &Task| snapshot.state().migration(task.migration?);
     let slot = |task| TimeSlot {
         task,
-        transfer: estimate(snapshot, &rates, task, migration(task).map(|running| &running.target)).duration,
+        transfer: estimate(snapshot, &rates, task, migration(task).map(|running| &running.target))
+            .duration,
         overrides: MigrationOverrides::default(),
         is_late: false,
         trusts_preflight: true,
@@ -53,7 +61,10 @@ pub(super) fn unlimited<'a>(snapshot: &ClusterSnapshot<'a>, tasks: Vec<&'a Task>
 }
 
 fn policy(state: &State, task: &Task) -> MigrationPolicy {
-    state.workload(&task.id.workload).map(|workload| workload.spec.migration.clone()).unwrap_or_default()
+    state
+        .workload(&task.id.workload)
+        .map(|workload| workload.spec.migration.clone())
+        .unwrap_or_default()
 }
 
 /// Fits tasks into the time that is left. Those that don't fit come last.
@@ -73,11 +84,13 @@ pub(super) fn schedule<'a>(
     let mut spare = left - left / 10;
     for slot in &mut slots {
         let started = slot.task.migration.and_then(|id| state.migration(id)?.history.first());
-        let spent = Duration::from_millis(started.map_or(0, |started| now_ms.saturating_sub(started.at_ms)));
+        let spent = Duration::from_millis(
+            started.map_or(0, |started| now_ms.saturating_sub(started.at_ms)),
+        );
         // Pre-copy may send everything twice, and post-copy little more than once.
         let precopy = (None, 2 * slot.transfer);
-        let postcopy =
-            allows_postcopy(&policy(slot.task)).then_some((Some(MigrationMode::PostCopy), slot.transfer));
+        let postcopy = allows_postcopy(&policy(slot.task))
+            .then_some((Some(MigrationMode::PostCopy), slot.transfer));
         let needs = [precopy]
             .into_iter()
             .chain(postcopy)
@@ -100,14 +113,19 @@ pub(super) fn schedule<'a>(
     slots
 }
 
-/// Returns the overrides with which pre-copy ends after `timeout`. A long freeze is better than the machine's end.
+/// Returns the overrides with which pre-copy ends after `timeout`. A long freeze is better than the
+/// machine's end.
 fn within(policy: &MigrationPolicy, timeout: Duration) -> MigrationOverrides {
-    let timeout =
-        Duration::from_secs(timeout.max(TIMEOUT_MIN).as_secs()).min(policy.timeout.unwrap_or(TIMEOUT_MAX));
+    let timeout = Duration::from_secs(timeout.max(TIMEOUT_MIN).as_secs())
+        .min(policy.timeout.unwrap_or(TIMEOUT_MAX));
     MigrationOverrides {
         timeout: Some(timeout),
         downtime_budget: Some(policy.downtime_budget.min(timeout / 2)),
-        on_timeout: Some(if allows_postcopy(policy) { OnTimeout::PostCopy } else { OnTimeout::Force }),
+        on_timeout: Some(if allows_postcopy(policy) {
+            OnTimeout::PostCopy
+        } else {
+            OnTimeout::Force
+        }),
         ..Default::default()
     }
 }
@@ -116,7 +134,8 @@ fn allows_postcopy(policy: &MigrationPolicy) -> bool {
     policy.mode == MigrationMode::PostCopy || policy.on_timeout == OnTimeout::PostCopy
 }
 
-/// Without a `target`, assumes the cheapest. The size of a task's other files is known only from its last migration.
+/// Without a `target`, assumes the cheapest. The size of a task's other files is known only from
+/// its last migration.
 #[expect(clippy::cast_possible_truncation, reason = "the cast saturates")]
 pub(super) fn estimate(
     snapshot: &ClusterSnapshot<'_>,
@@ -133,8 +152,10 @@ pub(super) fn estimate(
     let rate = policy(state, task).bandwidth.map_or(rate, |limit| limit.0.min(rate));
 
     let last = finished(state).find(|migration| migration.task == task.id);
-    let file_bytes = last.map_or(0, |last| last.stats.bytes.files).saturating_sub(volumes.used_bytes());
-    let bytes = (snapshot.demand(task).memory_bytes as u64).saturating_add(volume_bytes + file_bytes);
+    let file_bytes =
+        last.map_or(0, |last| last.stats.bytes.files).saturating_sub(volumes.used_bytes());
+    let bytes =
+        (snapshot.demand(task).memory_bytes as u64).saturating_add(volume_bytes + file_bytes);
 
     TransferEstimate { bytes, duration: transfer_time(bytes, rate) }
 }

@@ -1,5 +1,14 @@
 //! Drain planning: which tasks leave a node, in which order, and which are blocked.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dray_model::checkpoint::CheckpointOrigin;
+use dray_model::ids::{CheckpointName, NodeName, TaskId};
+use dray_model::spec::{MigrationFallback, NodeLossPolicy};
+use dray_model::{Checkpoint, DesiredState, Node, Task, TaskPhase};
+
 use super::replacing::{start_constraints, volume_destination};
 use super::room::Room;
 use super::transfer::{LinkRates, TransferEstimate};
@@ -16,21 +25,15 @@ use crate::outcome::BlockedTask;
 use crate::refusal::Refusal;
 use crate::state::{State, has_stopped};
 use crate::volume_replication::VolumeGroup;
-use dray_model::checkpoint::CheckpointOrigin;
-use dray_model::ids::{CheckpointName, NodeName, TaskId};
-use dray_model::spec::{MigrationFallback, NodeLossPolicy};
-use dray_model::{Checkpoint, DesiredState, Node, Task, TaskPhase};
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// The expected outcome of draining a node, given the current state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DrainPlan {
-    /// Tasks that will leave the drained node, and slots (task names) whose volumes will leave it although no
-    /// task is using them.
+    /// Tasks that will leave the drained node, and slots (task names) whose volumes will leave it
+    /// although no task is using them.
     pub leaving: Vec<TaskId>,
-    /// Tasks, and idle volumes named by their task, that can't leave the drained node, with the reasons.
+    /// Tasks, and idle volumes named by their task, that can't leave the drained node, with the
+    /// reasons.
     pub blocked: Vec<BlockedTask>,
     /// The leaving tasks for which an ordinary migration won't do, with the reasons.
     pub fallbacks: BTreeMap<TaskId, (DrainMethod, String)>,
@@ -65,7 +68,12 @@ pub(crate) enum Departure {
 
 impl Departure {
     /// Adds the departure to a projection of the cluster.
-    pub(crate) fn project(&self, snapshot: &mut ClusterSnapshot<'_>, task: &Task, target: &NodeName) {
+    pub(crate) fn project(
+        &self,
+        snapshot: &mut ClusterSnapshot<'_>,
+        task: &Task,
+        target: &NodeName,
+    ) {
         if let Departure::MakeRoom(room) = self {
             room.project(snapshot);
         }
@@ -78,8 +86,9 @@ pub fn plan_drain(mut snapshot: ClusterSnapshot<'_>, node: &NodeName) -> DrainPl
     let state = snapshot.state();
     let mut plan = DrainPlan::default();
     let mut blockers = idle_volumes_to_drain(state, node);
-    blockers
-        .extend(checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)));
+    blockers.extend(
+        checkpoints_to_copy(state, node).map(|checkpoint| (checkpoint.subject.task.clone(), None)),
+    );
     let rates = LinkRates::of(state);
     for slot in time_slots(&snapshot, node, state.clock_ms()) {
         let task = slot.task.id.clone();
@@ -113,7 +122,9 @@ fn fallback(slot: &TimeSlot<'_>, departure: Departure) -> Option<(DrainMethod, S
         Departure::MakeRoom(_) => return None,
         Departure::Checkpoint(_) => (DrainMethod::Checkpoint, too_slow(slot)),
         Departure::Migrate if slot.is_late => (DrainMethod::Late, too_slow(slot)),
-        Departure::Migrate => slot.overrides.mode.map(|_| (DrainMethod::PostCopy, too_slow(slot)))?,
+        Departure::Migrate => {
+            slot.overrides.mode.map(|_| (DrainMethod::PostCopy, too_slow(slot)))?
+        }
     })
 }
 
@@ -146,29 +157,38 @@ pub(crate) fn time_slots<'a>(
 }
 
 /// Returns the checkpoints by which tasks are leaving a node, until a node that stays has them.
-fn checkpoints_to_copy<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = &'a Checkpoint> {
+fn checkpoints_to_copy<'a>(
+    state: &'a State,
+    node: &'a NodeName,
+) -> impl Iterator<Item = &'a Checkpoint> {
     let suspended = state.tasks_on(node).filter_map(|task| task.suspended.as_ref());
-    let all =
-        suspended.chain(state.restoring().map(|(_, name)| name)).filter_map(|name| state.checkpoint(name));
-    let is_safe =
-        |holder: &NodeName| state.node(holder).is_some_and(|other| other.is_ready() && !other.draining);
-    let is_only_here = move |one: &Checkpoint| one.holders.contains(node) && !one.holders.iter().any(is_safe);
+    let all = suspended
+        .chain(state.restoring().map(|(_, name)| name))
+        .filter_map(|name| state.checkpoint(name));
+    let is_safe = |holder: &NodeName| {
+        state.node(holder).is_some_and(|other| other.is_ready() && !other.draining)
+    };
+    let is_only_here =
+        move |one: &Checkpoint| one.holders.contains(node) && !one.holders.iter().any(is_safe);
     all.filter(move |last| last.is_by_drain() && chain(state, last).any(is_only_here))
 }
 
-/// Returns the tasks that a drain must remove: all except stopped tasks and daemon tasks. Those that need the
-/// most memory come first, while other nodes still have capacity for them.
+/// Returns the tasks that a drain must remove: all except stopped tasks and daemon tasks. Those
+/// that need the most memory come first, while other nodes still have capacity for them.
 pub(crate) fn to_drain<'a>(state: &'a State, node: &NodeName) -> Vec<&'a Task> {
-    let mut tasks: Vec<_> =
-        state.tasks_on(node).filter(|task| !has_stopped(task) && !state.is_daemon_task(task)).collect();
+    let mut tasks: Vec<_> = state
+        .tasks_on(node)
+        .filter(|task| !has_stopped(task) && !state.is_daemon_task(task))
+        .collect();
     tasks.sort_by_cached_key(|task| Reverse(state.needs(&task.id).memory_bytes));
     tasks
 }
 
-/// Returns the slots (task names) on a draining node whose volumes must move on their own because no running
-/// task will take them along, each with the reason why they can't move, if any.
+/// Returns the slots (task names) on a draining node whose volumes must move on their own because
+/// no running task will take them along, each with the reason why they can't move, if any.
 fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<String>)> {
-    let idle = VolumeGroup::on_node(state, node).filter(|group| group.is_idle() && group.must_leave());
+    let idle =
+        VolumeGroup::on_node(state, node).filter(|group| group.is_idle() && group.must_leave());
     let blocker = |group: &VolumeGroup<'_>| {
         let why = if !state.is_ready(node) {
             "its node is lost"
@@ -182,7 +202,8 @@ fn idle_volumes_to_drain(state: &State, node: &NodeName) -> Vec<(TaskId, Option<
     idle.map(|group| (group.first().id.task.clone(), blocker(&group))).collect()
 }
 
-/// Checks that a drain will remove a task from its node, now or later, and reserves capacity on the target.
+/// Checks that a drain will remove a task from its node, now or later, and reserves capacity on the
+/// target.
 ///
 /// # Errors
 /// The reason why the task can't leave the node.
@@ -214,11 +235,14 @@ pub(crate) fn departure(
 ) -> Result<(Departure, NodeName), Refusal> {
     let state = snapshot.state();
     let task = slot.task;
-    let request = MigrationRequest { overrides: &slot.overrides, ..MigrationRequest::new(&task.id) };
-    let restart =
-        |why: String| restart_target(snapshot, task).map(|target| (Departure::Restart(why), target));
+    let request =
+        MigrationRequest { overrides: &slot.overrides, ..MigrationRequest::new(&task.id) };
+    let restart = |why: String| {
+        restart_target(snapshot, task).map(|target| (Departure::Restart(why), target))
+    };
     let known_blocker = if slot.trusts_preflight { check_preflight(task) } else { Ok(()) };
-    let check = || check_migration(snapshot, request).and_then(|feasible| known_blocker.map(|()| feasible));
+    let check =
+        || check_migration(snapshot, request).and_then(|feasible| known_blocker.map(|()| feasible));
     match drain_retries_exhausted(state, task).map_or_else(check, Err) {
         Ok(feasible) if slot.is_late => Ok(match checkpoint_base(state, task) {
             Some(base) => (Departure::Checkpoint(base), feasible.target),
@@ -228,7 +252,8 @@ pub(crate) fn departure(
         Err(refusal) if is_transient(state, task, &refusal) => Err(refusal),
         Err(refusal) => {
             let fallback = restart(refusal.to_string()).or_else(|| stop(state, task, &refusal));
-            let lacks_room = matches!(refusal, Refusal::NoTarget { .. }) && check_preflight(task).is_ok();
+            let lacks_room =
+                matches!(refusal, Refusal::NoTarget { .. }) && check_preflight(task).is_ok();
             let room = if lacks_room { make_room(snapshot, task, request) } else { None };
             room.or(fallback).ok_or(refusal)
         }
@@ -250,7 +275,8 @@ fn make_room(
 fn stop(state: &State, task: &Task, refusal: &Refusal) -> Option<(Departure, NodeName)> {
     let node = state.node_of(task).filter(|node| node.is_ready())?;
     let spec = &state.workload(&task.id.workload)?.spec;
-    let is_allowed = node.outage?.allow_stop || spec.migration.fallback == MigrationFallback::Restart;
+    let is_allowed =
+        node.outage?.allow_stop || spec.migration.fallback == MigrationFallback::Restart;
     let can_return = check_node_matches(&TaskRequirements::of_spec(spec), node).is_ok();
 
     (is_allowed && can_return).then(|| (Departure::Stop(refusal.to_string()), node.name.clone()))
@@ -266,17 +292,20 @@ fn is_transient(state: &State, task: &Task, refusal: &Refusal) -> bool {
             | Refusal::NotRunning { phase: TaskPhase::Preparing, .. }
     );
     // A task that never migrates is refused for that reason first.
-    let is_stopping = task.desired == DesiredState::Stop && state.node_of(task).is_some_and(Node::is_ready);
+    let is_stopping =
+        task.desired == DesiredState::Stop && state.node_of(task).is_some_and(Node::is_ready);
     is_busy
         || is_stopping
         || (matches!(refusal, Refusal::NoTarget { .. }) && is_being_cleaned_up(state, task))
 }
 
-/// Returns the node on which a task would restart, if its workload allows that. Volumes keep a task on its node.
+/// Returns the node on which a task would restart, if its workload allows that. Volumes keep a task
+/// on its node.
 fn restart_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeName> {
     let state = snapshot.state();
     let spec = &state.workload(&task.id.workload)?.spec;
-    let has_volumes = spec.template.has_volumes() || state.carried_volumes(&task.id).next().is_some();
+    let has_volumes =
+        spec.template.has_volumes() || state.carried_volumes(&task.id).next().is_some();
     if spec.migration.fallback != MigrationFallback::Restart
         || has_volumes
         || !state.node_of(task)?.is_ready()
@@ -297,25 +326,27 @@ fn checkpoint_base(state: &State, task: &Task) -> Option<CheckpointName> {
             .values()
             .filter(|c| c.subject.task == task.id && c.reason == CheckpointOrigin::Policy)
     };
-    let has_failed =
-        own().any(|c| c.is_by_drain() && c.failure.is_some() && c.created_ms >= node.draining_since_ms);
-    let last =
-        own().filter(|c| c.is_ready() && c.epoch == task.epoch && !c.deleted).max_by_key(|c| c.created_ms)?;
+    let has_failed = own()
+        .any(|c| c.is_by_drain() && c.failure.is_some() && c.created_ms >= node.draining_since_ms);
+    let last = own()
+        .filter(|c| c.is_ready() && c.epoch == task.epoch && !c.deleted)
+        .max_by_key(|c| c.created_ms)?;
     let is_allowed =
         workload.spec.node_loss() == NodeLossPolicy::Restore && task.revision == workload.revision;
-    let is_usable =
-        last.holders.contains(&node.name) && checkpointing::check(state, &task.id, Some(&last.name)).is_ok();
+    let is_usable = last.holders.contains(&node.name)
+        && checkpointing::check(state, &task.id, Some(&last.name)).is_ok();
     (is_allowed && is_usable && !has_failed).then(|| last.name.clone())
 }
 
 /// Whether a schedulable node has yet to clean up after an earlier migration of the task.
 fn is_being_cleaned_up(state: &State, task: &Task) -> bool {
-    let open = |name: &NodeName| state.node(name).is_some_and(|node| check_schedulable(node).is_ok());
+    let open =
+        |name: &NodeName| state.node(name).is_some_and(|node| check_schedulable(node).is_ok());
     leftovers(state, &task.id).iter().any(|(name, _)| open(name))
 }
 
-/// Returns the command that takes a failed or crash-looping task off a draining node. It has no processes
-/// to migrate, so it is stopped, and its volumes are moved.
+/// Returns the command that takes a failed or crash-looping task off a draining node. It has no
+/// processes to migrate, so it is stopped, and its volumes are moved.
 pub(crate) fn idle_departure(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<Op> {
     if is_crashing(task) { stop_and_move(snapshot, task) } else { None }
 }

@@ -1,19 +1,23 @@
 //! Decides whether a running task can migrate, and to which node.
 
-use super::params::migration_params;
-use super::waiting::reason;
-use super::{ClusterSnapshot, Constraints, Horizon, Ranking, RestoreRequirements, TaskRequirements};
-use crate::checkpoints::in_progress;
-use crate::refusal::{PlacementBlocker, Refusal};
-use crate::state::State;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+
 use dray_model::ids::{MigrationId, NodeName, TaskId};
 use dray_model::migration::MigrationParams;
 use dray_model::spec::{MigrationMode, MigrationOverrides, MigrationPolicy, WorkloadKind};
 use dray_model::task::Migratability;
 use dray_model::validate::policy_violations;
 use dray_model::{DesiredState, Liveness, Node, Task, TaskPhase};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
+
+use super::params::migration_params;
+use super::waiting::reason;
+use super::{
+    ClusterSnapshot, Constraints, Horizon, Ranking, RestoreRequirements, TaskRequirements,
+};
+use crate::checkpoints::in_progress;
+use crate::refusal::{PlacementBlocker, Refusal};
+use crate::state::State;
 
 /// A validated migration that can start now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,17 +79,20 @@ pub(crate) fn check_allowed(state: &State, task: &Task) -> Result<(), Refusal> {
         problem,
     })?;
     let mut paths = template.containers.iter().flat_map(|container| &container.host_paths);
-    paths.find(|host| node.info.capabilities.share_at(&host.path).is_none()).map_or(Ok(()), |local| {
-        let blocker = format!(
-            "it mounts the host path {}, which {} doesn't share with other nodes",
-            local.path, node.name
-        );
-        Err(Refusal::Blocked { task: id(), blocker })
-    })
+    paths.find(|host| node.info.capabilities.share_at(&host.path).is_none()).map_or(
+        Ok(()),
+        |local| {
+            let blocker = format!(
+                "it mounts the host path {}, which {} doesn't share with other nodes",
+                local.path, node.name
+            );
+            Err(Refusal::Blocked { task: id(), blocker })
+        },
+    )
 }
 
-/// Checks the result of the periodic preflight. Only drains and the balancer rely on it: it may be some seconds old,
-/// and a user's request gets a new check.
+/// Checks the result of the periodic preflight. Only drains and the balancer rely on it: it may be
+/// some seconds old, and a user's request gets a new check.
 pub(crate) fn check_preflight(task: &Task) -> Result<(), Refusal> {
     match &task.observed.migratability {
         Migratability::Blocked(blocker) => {
@@ -100,7 +107,8 @@ pub fn can_migrate(state: &State, task: &Task) -> bool {
     check_allowed(state, task).and_then(|()| check_preflight(task)).is_ok()
 }
 
-/// Returns the constraints on a task's target node, its effective migration policy, and its source node.
+/// Returns the constraints on a task's target node, its effective migration policy, and its source
+/// node.
 ///
 /// # Errors
 /// The reason why the task can't migrate to any node.
@@ -181,7 +189,8 @@ pub fn choose_targets(
     tasks: &BTreeSet<TaskId>,
     overrides: &MigrationOverrides,
 ) -> BTreeMap<TaskId, NodeName> {
-    let feasible = check_migrations(snapshot, tasks, overrides, TargetSelection::Best).unwrap_or_default();
+    let feasible =
+        check_migrations(snapshot, tasks, overrides, TargetSelection::Best).unwrap_or_default();
     feasible.into_iter().map(|(task, feasible)| (task, feasible.target)).collect()
 }
 
@@ -197,7 +206,11 @@ fn policy(state: &State, request: MigrationRequest<'_>) -> Result<MigrationPolic
 }
 
 /// Checks that a task and its source node are in a state that allows migration.
-fn check_task<'a>(state: &'a State, task: &Task, policy: &MigrationPolicy) -> Result<&'a Node, Refusal> {
+fn check_task<'a>(
+    state: &'a State,
+    task: &Task,
+    policy: &MigrationPolicy,
+) -> Result<&'a Node, Refusal> {
     let id = || task.id.clone();
     if policy.mode == MigrationMode::Never {
         return Err(Refusal::NotMigratable { task: id() });
@@ -211,16 +224,18 @@ fn check_task<'a>(state: &'a State, task: &Task, policy: &MigrationPolicy) -> Re
     Ok(source)
 }
 
-/// Checks that a task is placed, and is not being stopped, paused, checkpointed or moved by `migration`.
-/// Returns its node.
+/// Checks that a task is placed, and is not being stopped, paused, checkpointed or moved by
+/// `migration`. Returns its node.
 pub(super) fn check_undisturbed<'a>(
     state: &State,
     task: &'a Task,
     migration: Option<MigrationId>,
 ) -> Result<&'a NodeName, Refusal> {
     let id = || task.id.clone();
-    let node =
-        task.node.as_ref().ok_or_else(|| Refusal::NotPlaced { task: id(), why: reason(state, task) })?;
+    let node = task
+        .node
+        .as_ref()
+        .ok_or_else(|| Refusal::NotPlaced { task: id(), why: reason(state, task) })?;
     if task.desired == DesiredState::Stop {
         return Err(Refusal::Stopping { task: id() });
     }
@@ -255,7 +270,11 @@ fn check_target<'a>(
     if constraints.needs.source_node.as_ref() == Some(target) {
         return Err(Refusal::AlreadyOnNode { task: task.clone(), node: target.clone() });
     }
-    let unfit = |blocker| Refusal::TargetUnfit { task: task.clone(), node: target.clone(), problem: blocker };
+    let unfit = |blocker| Refusal::TargetUnfit {
+        task: task.clone(),
+        node: target.clone(),
+        problem: blocker,
+    };
     constraints.check(snapshot, node, Horizon::Now).map_err(unfit)?;
     Ok(node)
 }
@@ -303,7 +322,8 @@ mod tests {
         }
 
         let check = |state: &State| {
-            check_migration(&ClusterSnapshot::new(state), MigrationRequest::new(&tasks[0])).map(drop)
+            check_migration(&ClusterSnapshot::new(state), MigrationRequest::new(&tasks[0]))
+                .map(drop)
         };
         check(&state).unwrap();
 

@@ -1,11 +1,13 @@
 //! Derives the parameters of a migration from the task's policy and the capabilities of both nodes.
 
-use super::RestoreRequirements;
-use crate::refusal::PlacementBlocker;
+use std::time::Duration;
+
 use dray_model::migration::{DirtyTracking, MigrationParams};
 use dray_model::node::{Capabilities, is_older};
 use dray_model::spec::{MigrationMode, MigrationPolicy, OnTimeout};
-use std::time::Duration;
+
+use super::RestoreRequirements;
+use crate::refusal::PlacementBlocker;
 
 /// Returns the parameters for migrating a task between nodes with the given capabilities.
 pub(super) fn migration_params(
@@ -34,8 +36,9 @@ pub(super) fn migration_params(
     }
 }
 
-/// Returns the parameters for taking a checkpoint, treated as a migration from a node to itself. The
-/// migration mode `never` doesn't prevent a checkpoint, and neither post-copy nor `maxDowntime` applies.
+/// Returns the parameters for taking a checkpoint, treated as a migration from a node to itself.
+/// The migration mode `never` doesn't prevent a checkpoint, and neither post-copy nor `maxDowntime`
+/// applies.
 pub(crate) fn checkpoint_params(policy: &MigrationPolicy, node: &Capabilities) -> MigrationParams {
     let mode = match policy.mode {
         MigrationMode::Never | MigrationMode::Auto => MigrationMode::Auto,
@@ -77,7 +80,10 @@ pub(super) fn check_target(
         return Err(PlacementBlocker::NoCriu);
     }
     if is_older(&target.criu, &source.criu) {
-        return Err(PlacementBlocker::OlderCriu { has: target.criu.clone(), needs: source.criu.clone() });
+        return Err(PlacementBlocker::OlderCriu {
+            has: target.criu.clone(),
+            needs: source.criu.clone(),
+        });
     }
     let mut lacks = source.cpu_features.missing_on(&target.cpu_features);
     lacks.truncate(LISTED_FEATURES_MAX);
@@ -90,13 +96,15 @@ pub(super) fn check_target(
     Ok(())
 }
 
-/// Maximum number of missing CPU features to list when explaining why a node can't be a migration's target.
+/// Maximum number of missing CPU features to list when explaining why a node can't be a migration's
+/// target.
 const LISTED_FEATURES_MAX: usize = 4;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::CpuFeatures;
+
+    use super::*;
 
     fn node(criu: &str, dirty_tracking: &[DirtyTracking], features: &[&str]) -> Capabilities {
         Capabilities {
@@ -136,8 +144,11 @@ mod tests {
             (MigrationMode::PostCopy, MigrationMode::PreCopy, DirtyTracking::WriteProtect),
             (MigrationMode::StopCopy, MigrationMode::StopCopy, DirtyTracking::None),
         ] {
-            let policy =
-                MigrationPolicy { mode, on_timeout: OnTimeout::PostCopy, ..MigrationPolicy::default() };
+            let policy = MigrationPolicy {
+                mode,
+                on_timeout: OnTimeout::PostCopy,
+                ..MigrationPolicy::default()
+            };
             let params = checkpoint_params(&policy, &node);
             assert_eq!(
                 (params.mode, params.dirty_tracking, params.on_timeout),
@@ -169,7 +180,8 @@ mod tests {
         assert_eq!(
             check(&source, &source, true),
             refused(
-                "node and source have no dirty page tracking method in common, which `mode: precopy` requires"
+                "node and source have no dirty page tracking method in common, which `mode: \
+                 precopy` requires"
             )
         );
     }

@@ -1,18 +1,21 @@
 //! Node scoring: ranks the feasible nodes for a task.
 
-use super::params::best_tracking;
-use super::{ClusterSnapshot, Constraints, FilterSummary, Horizon};
-use crate::load::NodeLoad;
-use crate::refusal::PlacementBlocker;
-use crate::state::Reservation;
+use std::collections::BTreeMap;
+
 use dray_model::Node;
 use dray_model::balancer::BalancerMode;
 use dray_model::ids::NodeName;
 use dray_model::migration::DirtyTracking;
 use dray_model::usage::millis;
-use std::collections::BTreeMap;
 
-/// A node's score for a task; lower is better. Fields are compared in order, and the node name breaks ties.
+use super::params::best_tracking;
+use super::{ClusterSnapshot, Constraints, FilterSummary, Horizon};
+use crate::load::NodeLoad;
+use crate::refusal::PlacementBlocker;
+use crate::state::Reservation;
+
+/// A node's score for a task; lower is better. Fields are compared in order, and the node name
+/// breaks ties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Score<'a> {
     /// Whether migrating to this node would freeze the task for the whole transfer (no pre-copy).
@@ -20,7 +23,8 @@ struct Score<'a> {
     /// The node's score under the soft placement rules, which outrank load. See
     /// [`super::SoftRuleScore::above_load`].
     rules: (usize, u64, bool),
-    /// Whether a rolling maintenance has yet to drain the node, so that the task would migrate again.
+    /// Whether a rolling maintenance has yet to drain the node, so that the task would migrate
+    /// again.
     awaits_maintenance: bool,
     /// Whether no task on the node is waiting to be co-located with this task.
     is_unawaited: bool,
@@ -28,20 +32,21 @@ struct Score<'a> {
     added_cost: u64,
     /// How much of the task's volumes would have to be sent.
     volume_gib: u64,
-    /// Whether the task would bring an empty node into use while the balancer is in `consolidate` mode
-    /// (packing tasks onto few nodes).
+    /// Whether the task would bring an empty node into use while the balancer is in `consolidate`
+    /// mode (packing tasks onto few nodes).
     activates_node: bool,
-    /// Number of the workload's tasks on the node. Fewer is better, to limit the impact of losing the node.
+    /// Number of the workload's tasks on the node. Fewer is better, to limit the impact of losing
+    /// the node.
     siblings: u64,
     /// Whether the leader is currently missing the node's heartbeats.
     is_silent: bool,
     /// Whether the node has no replica or base of the task's volumes, however small they are.
     lacks_volumes: bool,
-    /// The node's free amount of the counted resources (like Kubernetes' extended resources) that the task
-    /// needs. These are bin-packed, so that whole nodes stay free for large tasks.
+    /// The node's free amount of the counted resources (like Kubernetes' extended resources) that
+    /// the task needs. These are bin-packed, so that whole nodes stay free for large tasks.
     counted_free: u64,
-    /// Utilization of the node's scarcest resource with the task added, in thousandths: by reservations or by
-    /// usage, whichever is higher.
+    /// Utilization of the node's scarcest resource with the task added, in thousandths: by
+    /// reservations or by usage, whichever is higher.
     load_permille: u64,
     node: &'a NodeName,
 }
@@ -77,9 +82,9 @@ impl<'a> Ranking<'a> {
         self.nodes.values().copied()
     }
 
-    /// Reserves capacity on the best node for one task, and re-scores that node for the next task. Returns
-    /// `None` if the best node is missing heartbeats: the task waits until the node responds or the Raft log
-    /// records it as unresponsive.
+    /// Reserves capacity on the best node for one task, and re-scores that node for the next task.
+    /// Returns `None` if the best node is missing heartbeats: the task waits until the node
+    /// responds or the Raft log records it as unresponsive.
     pub(crate) fn reserve_best(&mut self, snapshot: &mut ClusterSnapshot<'a>) -> Option<NodeName> {
         if self.nodes.first_key_value()?.0.is_silent {
             return None;
@@ -133,8 +138,9 @@ fn score<'a>(
         siblings: fit.siblings,
         is_silent: snapshot.is_silent(&node.name),
         lacks_volumes: !needs.volumes.has_copy_on(&node.name),
-        counted_free: counted
-            .fold(0, |sum, (name, _)| snapshot.free_count(node, name, Horizon::Now).saturating_add(sum)),
+        counted_free: counted.fold(0, |sum, (name, _)| {
+            snapshot.free_count(node, name, Horizon::Now).saturating_add(sum)
+        }),
         load_permille: loads.map_or(0, |(_, after)| after.utilization_permille()).max(reserved),
         node: &node.name,
     })

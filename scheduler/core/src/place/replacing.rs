@@ -6,8 +6,8 @@ use dray_model::{Task, Workload};
 
 use super::room::Room;
 use super::{
-    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, TaskRequirements, check_migration,
-    check_preflight,
+    ClusterSnapshot, Constraints, Horizon, MigrationRequest, Ranking, TaskRequirements,
+    check_migration, check_preflight,
 };
 use crate::checkpoints::StartSource;
 use crate::volume_replication::VolumeGroup;
@@ -37,7 +37,9 @@ pub(crate) fn replacement(
 
     let constraints = start_constraints(&after, task, &workload.spec);
     let mut nodes = state.node_of(task).into_iter().chain(state.nodes().values());
-    if let Some(node) = nodes.find(|node| constraints.check(&after, node, Horizon::AfterDepartures).is_ok()) {
+    if let Some(node) =
+        nodes.find(|node| constraints.check(&after, node, Horizon::AfterDepartures).is_ok())
+    {
         return Ok(Replacement::Stop(node.name.clone()));
     }
 
@@ -46,7 +48,11 @@ pub(crate) fn replacement(
         let can_migrate = check_migration(snapshot, request).is_ok()
             && check_preflight(task).is_ok()
             && task.migration_history.backoff_ms(snapshot.now_ms()) == 0;
-        return Ok(if can_migrate { Replacement::Migrate(target) } else { Replacement::Stop(target) });
+        return Ok(if can_migrate {
+            Replacement::Migrate(target)
+        } else {
+            Replacement::Stop(target)
+        });
     }
 
     match Room::find(&mut after, task, &constraints) {
@@ -69,7 +75,8 @@ pub(crate) fn start_constraints(
     Constraints::new(snapshot, &task.id.workload, needs)
 }
 
-/// Returns another node on which a task could start if its volumes were there, preferring their replica's.
+/// Returns another node on which a task could start if its volumes were there, preferring their
+/// replica's.
 pub(crate) fn volume_destination(
     snapshot: &ClusterSnapshot<'_>,
     task: &Task,

@@ -3,7 +3,9 @@
 use dray_model::ids::{NodeName, TaskId};
 use dray_model::{DesiredState, Node, Task};
 
-use super::{ClusterSnapshot, Constraints, Horizon, MigrationRequest, check_migration, check_preflight};
+use super::{
+    ClusterSnapshot, Constraints, Horizon, MigrationRequest, check_migration, check_preflight,
+};
 use crate::disruption_budget::DisruptionBudgets;
 use crate::refusal::PlacementBlocker;
 use crate::state::{ResourceClaim, has_stopped};
@@ -36,8 +38,10 @@ impl Room {
 
         let state = snapshot.state();
         let mut nodes = Vec::new();
-        for node in
-            state.nodes().values().filter(|node| constraints.needs.source_node.as_ref() != Some(&node.name))
+        for node in state
+            .nodes()
+            .values()
+            .filter(|node| constraints.needs.source_node.as_ref() != Some(&node.name))
         {
             match constraints.check(snapshot, node, Horizon::AfterDepartures) {
                 Ok(()) => return Some(Room::on(node)),
@@ -51,12 +55,16 @@ impl Room {
             }
         }
         nodes.sort_by_cached_key(|node| {
-            snapshot.reserved(&node.name, Horizon::AfterDepartures).permille(node.info.allocatable())
+            snapshot
+                .reserved(&node.name, Horizon::AfterDepartures)
+                .permille(node.info.allocatable())
         });
 
         for priority in [i32::MIN, state.priority_of(task)] {
             for node in nodes.iter().take(NODES_TRIED) {
-                if let Some(room) = Room::vacate(snapshot.clone(), task, constraints, node, priority) {
+                if let Some(room) =
+                    Room::vacate(snapshot.clone(), task, constraints, node, priority)
+                {
                     return Some(room);
                 }
             }
@@ -129,8 +137,9 @@ impl Room {
 pub(crate) fn automatic_target(snapshot: &ClusterSnapshot<'_>, task: &Task) -> Option<NodeName> {
     let state = snapshot.state();
     let is_allowed = state.workload(&task.id.workload)?.spec.migration.automatic;
-    let is_due = task.migration_history.urgent_retry_ms().is_some_and(|at_ms| at_ms <= snapshot.now_ms())
-        || task.migration_history.backoff_ms(snapshot.now_ms()) == 0;
+    let is_due =
+        task.migration_history.urgent_retry_ms().is_some_and(|at_ms| at_ms <= snapshot.now_ms())
+            || task.migration_history.backoff_ms(snapshot.now_ms()) == 0;
     if !is_allowed || !is_due || check_preflight(task).is_err() {
         return None;
     }
@@ -150,8 +159,8 @@ pub(crate) fn displaceable<'a>(
     tasks
 }
 
-/// Returns the tasks whose departure would lessen a node's shortfall: first the smallest that covers it,
-/// or else the largest.
+/// Returns the tasks whose departure would lessen a node's shortfall: first the smallest that
+/// covers it, or else the largest.
 pub(crate) fn relieving<'a>(
     snapshot: &ClusterSnapshot<'a>,
     node: &Node,
@@ -160,8 +169,9 @@ pub(crate) fn relieving<'a>(
     let state = snapshot.state();
     let Some((missing, frees)) = shortfall(blocker) else { return Vec::new() };
 
-    let present =
-        state.tasks_on(&node.name).filter(|task| task.desired == DesiredState::Run && !has_stopped(task));
+    let present = state
+        .tasks_on(&node.name)
+        .filter(|task| task.desired == DesiredState::Run && !has_stopped(task));
     let mut tasks: Vec<_> = present.filter(|task| frees(state.claim(task)) > 0).collect();
     tasks.sort_by_cached_key(|task| {
         let freed = frees(state.claim(task));
@@ -173,8 +183,8 @@ pub(crate) fn relieving<'a>(
 /// Computes how much of the missing resource a task frees by leaving its node.
 type FreedAmountFn<'o> = Box<dyn Fn(ResourceClaim<'_>) -> u64 + 'o>;
 
-/// Returns how much of a resource a node lacks according to a placement blocker, and a function for how much
-/// of it a leaving task frees. `None` if removing tasks can't clear the blocker.
+/// Returns how much of a resource a node lacks according to a placement blocker, and a function for
+/// how much of it a leaving task frees. `None` if removing tasks can't clear the blocker.
 #[expect(clippy::wildcard_enum_match_arm, reason = "all other blockers are properties of the node")]
 pub(crate) fn shortfall(blocker: &PlacementBlocker) -> Option<(u64, FreedAmountFn<'_>)> {
     Some(match blocker {
@@ -184,7 +194,9 @@ pub(crate) fn shortfall(blocker: &PlacementBlocker) -> Option<(u64, FreedAmountF
         PlacementBlocker::Memory { needs, free } => {
             (needs.0 - free.0, Box::new(|claim| claim.amounts.memory_bytes))
         }
-        PlacementBlocker::Pids { needs, free } => (needs - free, Box::new(|claim| claim.amounts.pids)),
+        PlacementBlocker::Pids { needs, free } => {
+            (needs - free, Box::new(|claim| claim.amounts.pids))
+        }
         PlacementBlocker::Counted { resource, needs, free } => {
             (needs - free, Box::new(|claim| claim.counted.get(resource).copied().unwrap_or(0)))
         }

@@ -1,17 +1,19 @@
-//! A projection of the cluster as it will be once the placements and migrations planned so far are carried
-//! out.
+//! A projection of the cluster as it will be once the placements and migrations planned so far are
+//! carried out.
 //!
-//! A migrating task reserves capacity on both source and target, because the migration may be aborted. Its
-//! load counts only on the target.
+//! A migrating task reserves capacity on both source and target, because the migration may be
+//! aborted. Its load counts only on the target.
 
-use super::VolumeTransfer;
-use crate::load::{ClusterLoad, Demand, NodeLoad};
-use crate::state::{NodeAllocation, Reservation, ResourceClaim, State, disk};
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::resources::ResourceAmounts;
 use dray_model::spec::WorkloadKind;
 use dray_model::{DesiredState, MigrationPhase, Node, Task};
-use std::collections::{BTreeMap, BTreeSet};
+
+use super::VolumeTransfer;
+use crate::load::{ClusterLoad, Demand, NodeLoad};
+use crate::state::{NodeAllocation, Reservation, ResourceClaim, State, disk};
 
 /// The cluster state and measured load, with the changes planned so far applied on top.
 #[derive(Debug, Clone)]
@@ -21,12 +23,13 @@ pub struct ClusterSnapshot<'a> {
     silent: Option<&'a BTreeSet<NodeName>>,
     /// Resource reservations that the planned placements and migrations add to each node.
     arriving: BTreeMap<NodeName, NodeAllocation>,
-    /// Resource reservations about to leave each node, because of a planned step or an in-progress migration.
+    /// Resource reservations about to leave each node, because of a planned step or an in-progress
+    /// migration.
     leaving: BTreeMap<NodeName, NodeAllocation>,
     /// Projected load of each node that the planned steps affect.
     changed_loads: BTreeMap<NodeName, NodeLoad>,
-    /// Workloads for whose pending tasks the planner has set aside node capacity that the Raft log doesn't
-    /// record yet.
+    /// Workloads for whose pending tasks the planner has set aside node capacity that the Raft log
+    /// doesn't record yet.
     pub(super) held: BTreeSet<WorkloadName>,
     has_removed_stopping: bool,
     /// The tasks that planned steps take off their nodes.
@@ -128,8 +131,8 @@ impl<'a> ClusterSnapshot<'a> {
         self.update_load(node, |load| load.with(demand));
     }
 
-    /// Marks a task's reservations as leaving its node and subtracts its load, in this projection of the
-    /// cluster.
+    /// Marks a task's reservations as leaving its node and subtracts its load, in this projection
+    /// of the cluster.
     pub(crate) fn remove(&mut self, task: &Task) {
         let Some(node) = &task.node else { return };
         self.removed.insert(task.id.clone());
@@ -141,7 +144,8 @@ impl<'a> ClusterSnapshot<'a> {
 
     /// Applies a planned migration of `task` to this projection of the cluster.
     pub(crate) fn migrate(&mut self, task: &Task, target: &NodeName) {
-        let amounts = self.state.needs(&task.id).minus(disk(self.volumes(task).reserved_bytes_on(target)));
+        let amounts =
+            self.state.needs(&task.id).minus(disk(self.volumes(task).reserved_bytes_on(target)));
         let claim = ResourceClaim { amounts, ..self.state.claim(task) };
         self.add(target, claim, &self.demand(task));
         self.remove(task);
@@ -184,10 +188,11 @@ impl<'a> ClusterSnapshot<'a> {
         self.changed_loads
     }
 
-    /// Returns a task's measured resource usage, or an estimate from its resource requests if it has no
-    /// metrics.
+    /// Returns a task's measured resource usage, or an estimate from its resource requests if it
+    /// has no metrics.
     pub(crate) fn demand(&self, task: &Task) -> Demand {
-        let guess = || Demand::steady(Reservation::of_requests(self.state.claim(task).amounts).weight);
+        let guess =
+            || Demand::steady(Reservation::of_requests(self.state.claim(task).amounts).weight);
         self.loads.task(&task.id).map_or_else(guess, |measured| measured.demand)
     }
 
@@ -215,10 +220,12 @@ impl<'a> ClusterSnapshot<'a> {
         present.plus(arriving).minus(leaving)
     }
 
-    /// Returns the free amount of a counted resource (like a Kubernetes extended resource) on a node.
+    /// Returns the free amount of a counted resource (like a Kubernetes extended resource) on a
+    /// node.
     pub(super) fn free_count(&self, node: &Node, resource: &str, when: Horizon) -> u64 {
         let offered = node.info.capabilities.counted.get(resource).copied().unwrap_or(0);
-        offered.saturating_sub(self.sum(&node.name, when, |part| part.counted.get(resource).copied()))
+        offered
+            .saturating_sub(self.sum(&node.name, when, |part| part.counted.get(resource).copied()))
     }
 
     /// Counts a workload's tasks on a node.
@@ -226,8 +233,8 @@ impl<'a> ClusterSnapshot<'a> {
         self.sum(node, when, |part| part.workloads.get(workload).copied())
     }
 
-    /// Returns the workloads that will have a task on a node once the tasks that are leaving it have gone.
-    /// May contain duplicates.
+    /// Returns the workloads that will have a task on a node once the tasks that are leaving it
+    /// have gone. May contain duplicates.
     pub(crate) fn workloads_on(&self, node: &NodeName) -> impl Iterator<Item = &WorkloadName> {
         let parts = [self.state.usage(node)].into_iter().chain(self.arriving.get(node));
         parts
@@ -246,7 +253,12 @@ impl<'a> ClusterSnapshot<'a> {
         workloads.into_iter().any(|workload| workload.spec.kind != WorkloadKind::Daemon)
     }
 
-    fn sum(&self, node: &NodeName, when: Horizon, count: impl Fn(&NodeAllocation) -> Option<u64>) -> u64 {
+    fn sum(
+        &self,
+        node: &NodeName,
+        when: Horizon,
+        count: impl Fn(&NodeAllocation) -> Option<u64>,
+    ) -> u64 {
         let [present, arriving, leaving] = self.parts(node, when, |part| count(part).unwrap_or(0));
         present.saturating_add(arriving).saturating_sub(leaving)
     }

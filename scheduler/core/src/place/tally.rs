@@ -1,13 +1,15 @@
 //! Summarizes why nodes were filtered out, for example
 //! `0/3 nodes: 1 cordoned, 2 insufficient memory (needs 64Mi, 32Mi free) at best, on node-2`.
 
-use crate::refusal::PlacementBlocker;
-use dray_model::ids::NodeName;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// The reasons why nodes can't take a task, counted by kind. For an insufficient resource, keeps the figures
-/// of the node that has the most of it free.
+use dray_model::ids::NodeName;
+
+use crate::refusal::PlacementBlocker;
+
+/// The reasons why nodes can't take a task, counted by kind. For an insufficient resource, keeps
+/// the figures of the node that has the most of it free.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilterSummary {
     nodes: usize,
@@ -25,8 +27,10 @@ impl FilterSummary {
     /// Counts a node that was filtered out.
     pub fn count(&mut self, node: &NodeName, blocker: PlacementBlocker) {
         self.nodes += 1;
-        let entry =
-            self.kinds.entry(summary_item(&blocker)).or_insert_with(|| (0, blocker.clone(), node.clone()));
+        let entry = self
+            .kinds
+            .entry(summary_item(&blocker))
+            .or_insert_with(|| (0, blocker.clone(), node.clone()));
         entry.0 += 1;
         if blocker.free() > entry.1.free() {
             entry.1 = blocker;
@@ -35,13 +39,15 @@ impl FilterSummary {
     }
 }
 
-/// Returns the item of a `0/3 nodes: ...` summary that a filtered node counts towards: its position and its
-/// text. An insufficient resource is shown with the best node's amounts instead, so its text only tells
-/// resources apart.
+/// Returns the item of a `0/3 nodes: ...` summary that a filtered node counts towards: its position
+/// and its text. An insufficient resource is shown with the best node's amounts instead, so its
+/// text only tells resources apart.
 fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
     match blocker {
         PlacementBlocker::Lost => (0, "lost".into()),
-        PlacementBlocker::VolumeLost { volume, node } => (1, format!("lost with volume {volume} ({node})")),
+        PlacementBlocker::VolumeLost { volume, node } => {
+            (1, format!("lost with volume {volume} ({node})"))
+        }
         PlacementBlocker::Cordoned => (2, "cordoned".into()),
         PlacementBlocker::Draining => (3, "draining".into()),
         PlacementBlocker::HostPath { path } => {
@@ -55,7 +61,9 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
             (9, "without a dirty page tracking method in common with the source".into())
         }
         PlacementBlocker::Leftover { .. } => (10, "still cleaning up an earlier migration".into()),
-        PlacementBlocker::NotMounted { path } => (4, format!("with shared path {path} not mounted")),
+        PlacementBlocker::NotMounted { path } => {
+            (4, format!("with shared path {path} not mounted"))
+        }
         PlacementBlocker::NotShared { path } | PlacementBlocker::OtherShare { path, .. } => {
             (11, format!("not sharing host path {path} with the source"))
         }
@@ -82,7 +90,9 @@ fn summary_item(blocker: &PlacementBlocker) -> (u8, String) {
         PlacementBlocker::Taint { taint } => (22, format!("with untolerated taint {taint}")),
         PlacementBlocker::Affinity { workload } => (23, format!("without a task of {workload}")),
         PlacementBlocker::AntiAffinity { workload } => (24, format!("with a task of {workload}")),
-        PlacementBlocker::Skew { key } => (25, format!("in a {key} that would violate topology spread")),
+        PlacementBlocker::Skew { key } => {
+            (25, format!("in a {key} that would violate topology spread"))
+        }
         PlacementBlocker::Counted { resource, .. } => (26, resource.clone()),
         PlacementBlocker::MemoryInUse { .. } => (27, String::new()),
         PlacementBlocker::NoFloatingIp { why } => (28, format!("without a floating IP ({why})")),
@@ -98,19 +108,21 @@ impl fmt::Display for FilterSummary {
         if self.nodes == 0 {
             return write!(f, "no nodes available");
         }
-        let items = self.kinds.iter().map(|((_, text), (count, blocker, node))| match blocker.free() {
-            Some(_) if *count == 1 => format!("1 {blocker} on {node}"),
-            Some(_) => format!("{count} {blocker} at best, on {node}"),
-            None => format!("{count} {text}"),
-        });
+        let items =
+            self.kinds.iter().map(|((_, text), (count, blocker, node))| match blocker.free() {
+                Some(_) if *count == 1 => format!("1 {blocker} on {node}"),
+                Some(_) => format!("{count} {blocker} at best, on {node}"),
+                None => format!("{count} {text}"),
+            });
         write!(f, "{}/{} nodes: {}", self.fits, self.nodes, items.collect::<Vec<_>>().join(", "))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::resources::MemoryBytes;
+
+    use super::*;
 
     #[test]
     fn counts_blockers_and_shows_best_amount() {
@@ -120,7 +132,9 @@ mod tests {
         };
         let mut tally = FilterSummary::default();
         assert_eq!(tally.to_string(), "no nodes available");
-        for (node, blocker) in [("a", memory(16)), ("b", PlacementBlocker::Cordoned), ("c", memory(32))] {
+        for (node, blocker) in
+            [("a", memory(16)), ("b", PlacementBlocker::Cordoned), ("c", memory(32))]
+        {
             tally.count(&node.parse().unwrap(), blocker);
         }
         assert_eq!(

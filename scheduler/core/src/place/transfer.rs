@@ -7,7 +7,8 @@ use dray_model::{Migration, MigrationPhase, NodeName, TaskId};
 
 use crate::state::State;
 
-/// The assumed transfer rate until a large migration has measured it, in bytes per second: 1 Gbit/s.
+/// The assumed transfer rate until a large migration has measured it, in bytes per second: 1
+/// Gbit/s.
 const DEFAULT_RATE: u64 = 110_000_000;
 /// The size from which a migration's duration says something about the rate.
 const MEASURABLE_BYTES: u64 = 64 << 20;
@@ -50,7 +51,8 @@ impl VolumeTransfer {
             for replica in volume.replicas() {
                 let copy = copies.entry(replica.node.clone()).or_default();
                 copy.reserved_bytes += volume.reserved_bytes;
-                copy.is_up_to_date = volume.replica.as_ref() == Some(replica) && replica.at_ms.is_some();
+                copy.is_up_to_date =
+                    volume.replica.as_ref() == Some(replica) && replica.at_ms.is_some();
             }
             // The base of a running migration may be new.
             for base in volume.bases.iter().filter(|base| base.unused_since_ms.is_some()) {
@@ -84,8 +86,10 @@ impl VolumeTransfer {
 
     /// The effort of a migration to the node that makes it cheapest.
     pub(crate) fn least_bytes(&self, state: &State) -> u64 {
-        let open =
-            self.copies.keys().filter(|name| state.node(name).is_some_and(|node| node.is_schedulable()));
+        let open = self
+            .copies
+            .keys()
+            .filter(|name| state.node(name).is_some_and(|node| node.is_schedulable()));
         open.map(|node| self.bytes_to(node)).min().unwrap_or(self.used_bytes)
     }
 }
@@ -109,8 +113,13 @@ impl<'a> LinkRates<'a> {
     }
 
     fn median(&self, counts: impl Fn(&Migration) -> bool) -> Option<u64> {
-        let mut rates: Vec<u64> =
-            self.0.iter().filter(|(migration, _)| counts(migration)).map(|(_, rate)| *rate).take(9).collect();
+        let mut rates: Vec<u64> = self
+            .0
+            .iter()
+            .filter(|(migration, _)| counts(migration))
+            .map(|(_, rate)| *rate)
+            .take(9)
+            .collect();
         rates.sort_unstable();
         rates.get(rates.len() / 2).copied()
     }

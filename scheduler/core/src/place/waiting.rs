@@ -1,18 +1,20 @@
-//! Explains why a task is pending. The reason is computed on demand and never written to the Raft log,
-//! because it changes whenever a node joins, leaves or fills up.
+//! Explains why a task is pending. The reason is computed on demand and never written to the Raft
+//! log, because it changes whenever a node joins, leaves or fills up.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
+use dray_model::node_probe::NodeProbe;
+use dray_model::{Task, Workload};
 
 use crate::checkpoints::start_source;
 use crate::place::{ClusterSnapshot, Constraints, Horizon, Ranking, TaskRequirements};
 use crate::state::{State, has_stopped};
 use crate::volume_replication::{FailoverBlocker, VolumeGroup};
-use dray_model::ids::{CheckpointName, NodeName, WorkloadName};
-use dray_model::node_probe::NodeProbe;
-use dray_model::{Task, Workload};
-use std::collections::BTreeMap;
-use std::time::Duration;
 
-/// Explains why tasks are pending, for many tasks in the same cluster state. A workload's tasks are usually
-/// pending for the same reason, so the reason is cached per workload.
+/// Explains why tasks are pending, for many tasks in the same cluster state. A workload's tasks are
+/// usually pending for the same reason, so the reason is cached per workload.
 #[derive(Debug)]
 pub struct PendingReasons<'a> {
     state: &'a State,
@@ -24,14 +26,17 @@ impl<'a> PendingReasons<'a> {
         PendingReasons { state, common: BTreeMap::new() }
     }
 
-    /// Returns why a task isn't running: the message from its node, or the reason why it has no node. May be
-    /// empty.
+    /// Returns why a task isn't running: the message from its node, or the reason why it has no
+    /// node. May be empty.
     pub fn of(&mut self, task: &'a Task) -> String {
         if self.state.identity().is_on_hold() {
-            return "the cluster is on hold, so this may be outdated; see `clusterctl cluster resume`".into();
+            return "the cluster is on hold, so this may be outdated; see `clusterctl cluster \
+                    resume`"
+                .into();
         }
         if !self.state.is_waiting(task) {
-            return unreachable_reason(self.state, task).unwrap_or_else(|| task.observed.message.clone());
+            return unreachable_reason(self.state, task)
+                .unwrap_or_else(|| task.observed.message.clone());
         }
         self.pending(task).unwrap_or_else(|| task.observed.message.clone())
     }
@@ -42,8 +47,8 @@ impl<'a> PendingReasons<'a> {
     }
 
     fn pending(&mut self, task: &'a Task) -> Option<String> {
-        let is_pinned =
-            self.state.is_daemon_task(task) || self.state.volumes().of_slot(&task.id).next().is_some();
+        let is_pinned = self.state.is_daemon_task(task)
+            || self.state.volumes().of_slot(&task.id).next().is_some();
         let is_common =
             !is_pinned && task.node.is_none() && task.restore.is_none() && task.suspended.is_none();
         let explain = || pending_reason(self.state, task);
@@ -63,8 +68,8 @@ pub fn reason(state: &State, task: &Task) -> String {
 /// Explains why nothing fails over from a silent node, and names the way out.
 pub(crate) fn silent_reason(node: &NodeName) -> String {
     format!(
-        "{node} is silent, and counts as lost only while half of the nodes respond; if its machine is off, run \
-         `clusterctl node off {node}`"
+        "{node} is silent, and counts as lost only while half of the nodes respond; if its \
+         machine is off, run `clusterctl node off {node}`"
     )
 }
 
@@ -95,7 +100,8 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
             format!("if the machine is off, run `clusterctl node off {name}`, and then ")
         };
         return Some(format!(
-            "{name} is lost; {first}run `clusterctl volume failover {:#}` to use the replica on {replica}",
+            "{name} is lost; {first}run `clusterctl volume failover {:#}` to use the replica on \
+             {replica}",
             task.id
         ));
     }
@@ -103,8 +109,8 @@ fn unreachable_reason(state: &State, task: &Task) -> Option<String> {
     let lease = humantime::format_duration(Duration::from_millis(grant.lease_ms));
     (!node.has_expired(grant.lease_ms)).then(|| {
         format!(
-            "{name} is lost, but may run the task for its lease of {lease}; if the machine is off, run \
-             `clusterctl node off {name}`"
+            "{name} is lost, but may run the task for its lease of {lease}; if the machine is \
+             off, run `clusterctl node off {name}`"
         )
     })
 }
@@ -117,7 +123,8 @@ pub(crate) fn moving_to<'a>(state: &'a State, task: &Task) -> Option<&'a NodeNam
 
     let group = VolumeGroup::of_slot(state, &task.id)?;
     let node = state.node(group.destination()?)?;
-    let is_working = state.is_ready(&group.first().node) && group.first().replication_error.is_none();
+    let is_working =
+        state.is_ready(&group.first().node) && group.first().replication_error.is_none();
     (is_working && group.may_move_to(node)).then_some(&node.name)
 }
 
@@ -140,8 +147,12 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     {
         return Some(format!("queued: the job's parallelism is {}", job.parallelism));
     }
-    let needs =
-        TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload));
+    let needs = TaskRequirements::to_start(
+        state,
+        &task.id,
+        &workload.spec,
+        &start_source(state, task, workload),
+    );
     if let Some(pinned) = needs.pinned.as_ref().filter(|pinned| !state.is_ready(&pinned.node)) {
         let volume = pinned.volume.as_ref().map(|volume| format!(" and holds volume {volume}"));
         let failover = failover_hint(state, task).unwrap_or_default();
@@ -173,8 +184,8 @@ pub(crate) fn pending_reason(state: &State, task: &Task) -> Option<String> {
     Some(format!("unschedulable: {}{}", ranking.tally(), remedy.unwrap_or_default()))
 }
 
-/// Returns a message suffix that explains why a task with replicated volumes hasn't failed over, and what the
-/// user can do.
+/// Returns a message suffix that explains why a task with replicated volumes hasn't failed over,
+/// and what the user can do.
 fn failover_hint(state: &State, task: &Task) -> Option<String> {
     let group = VolumeGroup::of_slot(state, &task.id)
         .filter(|group| group.policy().is_some() || group.has_replicas())?;
@@ -183,7 +194,8 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
             let node = &replica.node;
             let task = &task.id;
             return Some(format!(
-                "; run `clusterctl volume failover {task:#}` to fail over to the replica on {node} now"
+                "; run `clusterctl volume failover {task:#}` to fail over to the replica on \
+                 {node} now"
             ));
         }
         Err(blocker) => blocker,
@@ -192,7 +204,9 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
         FailoverBlocker::TooFarBehind { .. } | FailoverBlocker::NeedsConsent { .. } => {
             format!("; run `clusterctl volume failover {:#}` to accept the data loss", task.id)
         }
-        FailoverBlocker::NoCompleteReplica => "; run `clusterctl get volumes` to check for older data".into(),
+        FailoverBlocker::NoCompleteReplica => {
+            "; run `clusterctl get volumes` to check for older data".into()
+        }
         FailoverBlocker::PrimaryReady(_) | FailoverBlocker::ReplicaLost(_) => String::new(),
     };
     Some(format!(", and {blocker}{remedy}"))
@@ -201,11 +215,12 @@ fn failover_hint(state: &State, task: &Task) -> Option<String> {
 fn suspended_reason(state: &State, checkpoint: &CheckpointName) -> String {
     if state.checkpoint(checkpoint).is_some_and(|found| !found.deleted) {
         return format!(
-            "stopped by checkpoint {checkpoint}; run `clusterctl checkpoint restore {checkpoint:#}` to resume it"
+            "stopped by checkpoint {checkpoint}; run `clusterctl checkpoint restore \
+             {checkpoint:#}` to resume it"
         );
     }
     format!(
-        "stopped by checkpoint {checkpoint}, which was deleted; restore another checkpoint of the task, or scale its workload \
-        down and up again"
+        "stopped by checkpoint {checkpoint}, which was deleted; restore another checkpoint of the \
+         task, or scale its workload down and up again"
     )
 }

@@ -1,4 +1,5 @@
-//! Discards the unused bases of volumes, when their space is needed or they are unlikely to be used.
+//! Discards the unused bases of volumes, when their space is needed or they are unlikely to be
+//! used.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -24,12 +25,15 @@ pub(super) fn plan_discards(state: &State, now_ms: u64, plan: &mut Plan) {
 
     let mut free_bytes = BTreeMap::new();
     for (since_ms, volume, node) in unused {
-        let free_bytes = free_bytes.entry(&node.name).or_insert_with(|| state.free(node).disk_bytes);
+        let free_bytes =
+            free_bytes.entry(&node.name).or_insert_with(|| state.free(node).disk_bytes);
         let discard = Op::DiscardBase { id: volume.id.clone(), node: node.name.clone() };
 
         if node.disk_pressure || volume.reserved_bytes > *free_bytes {
             plan.push(discard, "its disk space is needed");
-        } else if now_ms.saturating_sub(since_ms) >= BASE_LIFETIME_MS && state.open_maintenance().is_none() {
+        } else if now_ms.saturating_sub(since_ms) >= BASE_LIFETIME_MS
+            && state.open_maintenance().is_none()
+        {
             plan.push(discard, "it has expired");
         } else {
             *free_bytes -= volume.reserved_bytes;

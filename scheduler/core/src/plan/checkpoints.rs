@@ -1,24 +1,27 @@
-//! Plans checkpoints: fails those that time out, takes those that a policy schedules, and deletes those
-//! beyond retention.
+//! Plans checkpoints: fails those that time out, takes those that a policy schedules, and deletes
+//! those beyond retention.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use dray_model::checkpoint::{CHAIN_MAX, CheckpointOrigin};
+use dray_model::ids::{CheckpointName, NodeName, TaskId};
+use dray_model::spec::CheckpointPolicy;
+use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase};
 
 use super::Plan;
 use crate::checkpoints::{chain, is_available, over_replicated};
 use crate::command::{CheckpointRequest, Op};
 use crate::place::checkpointing::check;
 use crate::state::State;
-use dray_model::checkpoint::{CHAIN_MAX, CheckpointOrigin};
-use dray_model::ids::{CheckpointName, NodeName, TaskId};
-use dray_model::spec::CheckpointPolicy;
-use dray_model::{Checkpoint, CheckpointPhase, DesiredState, Task, TaskPhase};
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 /// Fails checkpoints that have exceeded their deadline.
 pub(super) fn plan_timeouts(state: &State, now_ms: u64, plan: &mut Plan) {
     let taking = state.checkpoints().values().filter(|c| c.phase == CheckpointPhase::Taking);
     for late in taking.filter(|c| c.deadline_ms <= now_ms) {
         let limit = Duration::from_millis(late.deadline_ms.saturating_sub(late.created_ms));
-        let failure = format!("timed out on {} after {}", late.node, humantime::format_duration(limit));
+        let failure =
+            format!("timed out on {} after {}", late.node, humantime::format_duration(limit));
         plan.push(Op::FailCheckpoint { name: late.name.clone(), failure }, "deadline exceeded");
     }
 }
@@ -40,9 +43,9 @@ pub(super) fn plan_due(state: &State, now_ms: u64, plan: &mut Plan) {
     }
 }
 
-/// Deletes the periodic checkpoints of deleted tasks, and those beyond the checkpoint policy's `keep` count.
-/// Checkpoints that can't currently be restored don't count towards `keep`, and are never deleted for
-/// exceeding it.
+/// Deletes the periodic checkpoints of deleted tasks, and those beyond the checkpoint policy's
+/// `keep` count. Checkpoints that can't currently be restored don't count towards `keep`, and are
+/// never deleted for exceeding it.
 pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
     let restored: BTreeSet<_> = state.restoring().map(|(_, checkpoint)| checkpoint).collect();
     let mut delete = |checkpoint: &Checkpoint, reason: String| {
@@ -64,7 +67,8 @@ pub(super) fn plan_pruning(state: &State, plan: &mut Plan) {
     }
 }
 
-/// Plans the release of surplus copies of checkpoint files, on nodes that no longer need to store them.
+/// Plans the release of surplus copies of checkpoint files, on nodes that no longer need to store
+/// them.
 pub(super) fn plan_releases(state: &State, plan: &mut Plan) {
     if !over_replicated(state).is_empty() {
         plan.push(Op::ReleaseFiles, "all intended holders have the checkpoint files");
@@ -74,16 +78,21 @@ pub(super) fn plan_releases(state: &State, plan: &mut Plan) {
 fn tasks_with_policy(state: &State) -> impl Iterator<Item = (&Task, CheckpointPolicy)> {
     let workloads = state.workloads().values().filter(|workload| !workload.deleting);
     let policies = workloads.filter_map(|workload| Some((workload, workload.spec.checkpoint?)));
-    policies.flat_map(|(workload, policy)| state.tasks_of(&workload.name).map(move |task| (task, policy)))
+    policies.flat_map(|(workload, policy)| {
+        state.tasks_of(&workload.name).map(move |task| (task, policy))
+    })
 }
 
 fn policy_checkpoints(state: &State) -> impl Iterator<Item = &Checkpoint> {
     state.checkpoints().values().filter(|c| c.reason == CheckpointOrigin::Policy && !c.deleted)
 }
 
-/// Whether the checkpoint's task still exists and hasn't been replaced by a newer task of the same name.
+/// Whether the checkpoint's task still exists and hasn't been replaced by a newer task of the same
+/// name.
 fn has_current_task(state: &State, checkpoint: &Checkpoint) -> bool {
-    state.task(&checkpoint.subject.task).is_some_and(|task| task.created_ms <= checkpoint.created_ms)
+    state
+        .task(&checkpoint.subject.task)
+        .is_some_and(|task| task.created_ms <= checkpoint.created_ms)
 }
 
 fn checkpoints_by_task(state: &State) -> PolicyCheckpoints<'_> {
@@ -104,8 +113,8 @@ fn busy_nodes(state: &State) -> BTreeSet<&NodeName> {
     taking.filter(|c| c.reason == CheckpointOrigin::Policy).map(|c| &c.node).collect()
 }
 
-/// Whether the checkpoint interval has elapsed since the last attempt or, if there was none, since the task
-/// started running.
+/// Whether the checkpoint interval has elapsed since the last attempt or, if there was none, since
+/// the task started running.
 fn is_due(task: &Task, policy: CheckpointPolicy, made: &[&Checkpoint], now_ms: u64) -> bool {
     let runs = task.desired == DesiredState::Run && task.observed.phase == TaskPhase::Running;
     let every_ms = u64::try_from(policy.interval.as_millis()).unwrap_or(u64::MAX);
@@ -136,8 +145,9 @@ fn plan_next(
     true
 }
 
-/// Returns the checkpoint that the next incremental checkpoint builds on: the last ready one, if it has the
-/// task's current revision and node, and its chain of incremental checkpoints isn't too long.
+/// Returns the checkpoint that the next incremental checkpoint builds on: the last ready one, if it
+/// has the task's current revision and node, and its chain of incremental checkpoints isn't too
+/// long.
 fn base(
     state: &State,
     task: &Task,
@@ -145,7 +155,8 @@ fn base(
     made: &[&Checkpoint],
 ) -> Option<CheckpointName> {
     let last = made.iter().rev().find(|c| c.phase == CheckpointPhase::Ready)?;
-    let here = task.node.as_ref().is_some_and(|node| last.node == *node && last.holders.contains(node));
+    let here =
+        task.node.as_ref().is_some_and(|node| last.node == *node && last.holders.contains(node));
     let same = last.subject.revision == task.revision;
     let short = chain(state, last).count() < CHAIN_MAX.min(policy.keep as usize);
     (here && same && short).then(|| last.name.clone())

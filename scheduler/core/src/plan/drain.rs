@@ -1,23 +1,25 @@
-//! Drains nodes: live-migrates running tasks, and restarts tasks that aren't running on other nodes. Also removes
-//! deleted nodes.
+//! Drains nodes: live-migrates running tasks, and restarts tasks that aren't running on other
+//! nodes. Also removes deleted nodes.
 //!
 //! Without a deadline, the largest task goes first, while there is still capacity for it. A task
 //! whose migration fails is retried a few times and then left on the node, unless it may restart.
+
+use std::collections::BTreeSet;
+
+use dray_model::checkpoint::CheckpointOrigin;
+use dray_model::ids::{NodeName, TaskId};
+use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node};
 
 use super::{Plan, PlannerConfig};
 use crate::command::{CheckpointRequest, Op};
 use crate::disruption_budget::DisruptionBudgets;
 use crate::migration_group::{Lane, LimitScope, failed_since};
 use crate::place::{
-    ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, idle_departure, plan_drain, time_slots,
-    to_drain,
+    ClusterSnapshot, Departure, DrainPlan, TimeSlot, departure, idle_departure, plan_drain,
+    time_slots, to_drain,
 };
 use crate::refusal::Refusal;
 use crate::state::{DRAIN_REASON_PREFIX, MigrationTrigger, State};
-use dray_model::checkpoint::CheckpointOrigin;
-use dray_model::ids::{NodeName, TaskId};
-use dray_model::{DesiredState, Liveness, Migration, MigrationPhase, Node};
-use std::collections::BTreeSet;
 
 /// Number of concurrent migrations of a drain with a deadline.
 pub(super) const DEADLINE_MIGRATIONS: u8 = 4;
@@ -35,7 +37,8 @@ pub(super) fn plan_drains<'a>(
     let state = snapshot.state();
     plan_restores(state, plan);
     let draining = || state.nodes().values().filter(|node| node.draining);
-    let outgoing: Vec<&Migration> = draining().flat_map(|node| outgoing(state, &node.name)).collect();
+    let outgoing: Vec<&Migration> =
+        draining().flat_map(|node| outgoing(state, &node.name)).collect();
     let mut planned = 0;
 
     for node in draining() {
@@ -52,15 +55,18 @@ pub(super) fn plan_drains<'a>(
             let lane = Lane { is_drain: true, namespace: slot.task.id.namespace() };
             let awaited = outgoing.iter().filter(|other| !lane.overtakes(other, now_ms));
             let everywhere = planned + awaited.clone().count();
-            let here =
-                planned - planned_elsewhere + awaited.filter(|other| other.source == node.name).count();
-            if node.drain_deadline.is_none() && (here >= limit || everywhere >= config.drain_migrations_max) {
+            let here = planned - planned_elsewhere
+                + awaited.filter(|other| other.source == node.name).count();
+            if node.drain_deadline.is_none()
+                && (here >= limit || everywhere >= config.drain_migrations_max)
+            {
                 continue;
             }
 
             // A user's migration may have been aborted by this drain, or canceled to hold it up.
-            let is_backing_off = failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms))
-                .any(|failed| MigrationTrigger::of(failed) != MigrationTrigger::User);
+            let is_backing_off =
+                failed_since(state, &slot.task.id, now_ms.saturating_sub(retry_ms))
+                    .any(|failed| MigrationTrigger::of(failed) != MigrationTrigger::User);
             if is_backing_off || !budgets.allows(slot.task) {
                 continue;
             }
@@ -83,7 +89,8 @@ pub(super) fn plan_drains<'a>(
     }
 }
 
-/// Returns how many migrations a node's drain runs at once, and after how many milliseconds it retries one.
+/// Returns how many migrations a node's drain runs at once, and after how many milliseconds it
+/// retries one.
 fn pace(state: &State, node: &Node, config: &PlannerConfig) -> (usize, u64) {
     if node.drain_deadline.is_some() {
         return (DEADLINE_MIGRATIONS.into(), DEADLINE_RETRY_MS);
@@ -97,12 +104,15 @@ fn pace(state: &State, node: &Node, config: &PlannerConfig) -> (usize, u64) {
 /// Whether a large task is being sent at full speed.
 fn fills_link(state: &State, slot: &TimeSlot<'_>) -> bool {
     let migration = slot.task.migration.and_then(|id| state.migration(id));
-    slot.is_large() && migration.is_some_and(|running| running.params.bandwidth_bytes_per_s.is_none())
+    slot.is_large()
+        && migration.is_some_and(|running| running.params.bandwidth_bytes_per_s.is_none())
 }
 
 /// Aborts the users' migrations that hold up a node's drain, which then starts its own.
 fn plan_takeovers(state: &State, node: &Node, plan: &mut Plan) {
-    for migration in outgoing(state, &node.name).filter(|migration| holds_up_drain(state, node, migration)) {
+    for migration in
+        outgoing(state, &node.name).filter(|migration| holds_up_drain(state, node, migration))
+    {
         let why = if node.drain_deadline.is_some() { "has a deadline" } else { "isn't throttled" };
         let failure = format!("the drain of {} {why}, and migrates the task itself", node.name);
         plan.push_for(
@@ -114,15 +124,19 @@ fn plan_takeovers(state: &State, node: &Node, plan: &mut Plan) {
 }
 
 fn holds_up_drain(state: &State, node: &Node, migration: &Migration) -> bool {
-    if MigrationTrigger::of(migration) != MigrationTrigger::User || migration.phase >= MigrationPhase::Frozen
+    if MigrationTrigger::of(migration) != MigrationTrigger::User
+        || migration.phase >= MigrationPhase::Frozen
     {
         return false;
     }
 
     // A later request is the user's way to move a task that the drain can't.
-    let is_earlier =
-        migration.history.first().is_some_and(|requested| requested.at_ms <= node.draining_since_ms);
-    let own_limit = state.workload(&migration.task.workload).and_then(|one| one.spec.migration.bandwidth);
+    let is_earlier = migration
+        .history
+        .first()
+        .is_some_and(|requested| requested.at_ms <= node.draining_since_ms);
+    let own_limit =
+        state.workload(&migration.task.workload).and_then(|one| one.spec.migration.bandwidth);
     let is_slower = migration.params.bandwidth_bytes_per_s.unwrap_or(u64::MAX)
         < own_limit.map_or(u64::MAX, |limit| limit.0);
 
@@ -135,14 +149,17 @@ fn holds_up_drain(state: &State, node: &Node, migration: &Migration) -> bool {
     }
 }
 
-/// Like [`departure`], but restarts no task on the word of a periodic preflight check alone, which may be out of date.
+/// Like [`departure`], but restarts no task on the word of a periodic preflight check alone, which
+/// may be out of date.
 fn confirmed_departure(
     snapshot: &mut ClusterSnapshot<'_>,
     slot: &TimeSlot<'_>,
     now_ms: u64,
 ) -> Result<(Departure, NodeName), Refusal> {
     let has_failed =
-        failed_since(snapshot.state(), &slot.task.id, now_ms.saturating_sub(CONFIRMED_MS)).next().is_some();
+        failed_since(snapshot.state(), &slot.task.id, now_ms.saturating_sub(CONFIRMED_MS))
+            .next()
+            .is_some();
     match departure(snapshot, slot)? {
         (Departure::Restart(_) | Departure::Stop(_), _) if !slot.is_late && !has_failed => {
             departure(snapshot, &TimeSlot { trusts_preflight: false, ..slot.clone() })
@@ -151,7 +168,12 @@ fn confirmed_departure(
     }
 }
 
-fn plan_departure(slot: &TimeSlot<'_>, (how, target): (Departure, NodeName), reason: &str, plan: &mut Plan) {
+fn plan_departure(
+    slot: &TimeSlot<'_>,
+    (how, target): (Departure, NodeName),
+    reason: &str,
+    plan: &mut Plan,
+) {
     let task = slot.task.id.clone();
     let op = match how {
         Departure::MakeRoom(room) => return plan.push_room(&task, room),
@@ -172,19 +194,22 @@ fn plan_departure(slot: &TimeSlot<'_>, (how, target): (Departure, NodeName), rea
         Departure::Restart(why) => {
             stop_with_event(task, format!("{reason}: restarting on another node, because {why}"))
         }
-        Departure::Stop(why) => {
-            stop_with_event(task, format!("{reason}: stopping during the maintenance, because {why}"))
-        }
+        Departure::Stop(why) => stop_with_event(
+            task,
+            format!("{reason}: stopping during the maintenance, because {why}"),
+        ),
     };
     plan.push_for(&slot.task.id, op, reason);
 }
 
 fn stop_with_event(task: TaskId, message: String) -> Op {
-    let event = Op::RecordEvent { object: format!("task/{task}"), reason: "DrainFallback".into(), message };
+    let event =
+        Op::RecordEvent { object: format!("task/{task}"), reason: "DrainFallback".into(), message };
     Op::Batch { steps: vec![event, Op::StopTask { task }] }
 }
 
-/// Restores the tasks that a drain has stopped with a checkpoint, even if the drain has been canceled since.
+/// Restores the tasks that a drain has stopped with a checkpoint, even if the drain has been
+/// canceled since.
 fn plan_restores(state: &State, plan: &mut Plan) {
     for checkpoint in state.checkpoints().values().filter(|checkpoint| checkpoint.is_by_drain()) {
         let task = &checkpoint.subject.task;
@@ -205,7 +230,8 @@ fn plan_restores(state: &State, plan: &mut Plan) {
     }
 }
 
-/// Records in the Raft log, once, that a drain has finished, along with the tasks that can't leave the node.
+/// Records in the Raft log, once, that a drain has finished, along with the tasks that can't leave
+/// the node.
 fn plan_completion(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan) {
     let state = snapshot.state();
     let arrives = state.migrations().values().any(|m| m.target == node.name && m.is_undecided());
@@ -213,9 +239,13 @@ fn plan_completion(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan)
         return;
     }
     let DrainPlan { leaving, blocked, .. } = plan_drain(snapshot.clone(), &node.name);
-    if leaving.is_empty() && node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect())
+    if leaving.is_empty()
+        && node.left_by_drain != Some(blocked.iter().map(|one| one.task.clone()).collect())
     {
-        plan.push(Op::RecordDrainResult { node: node.name.clone(), blocked }, "no more tasks can migrate");
+        plan.push(
+            Op::RecordDrainResult { node: node.name.clone(), blocked },
+            "no more tasks can migrate",
+        );
     }
 }
 
@@ -232,11 +262,14 @@ pub(super) fn outgoing_migrations(state: &State, node: &NodeName) -> usize {
 }
 
 fn outgoing<'a>(state: &'a State, node: &'a NodeName) -> impl Iterator<Item = &'a Migration> {
-    state.migrations().values().filter(move |m| m.source == *node && m.phase < MigrationPhase::Resumed)
+    state
+        .migrations()
+        .values()
+        .filter(move |m| m.source == *node && m.phase < MigrationPhase::Resumed)
 }
 
-/// Stops tasks that have failed or are in restart backoff. They have no state to migrate, and are placed on
-/// another node once stopped.
+/// Stops tasks that have failed or are in restart backoff. They have no state to migrate, and are
+/// placed on another node once stopped.
 fn plan_restarts_elsewhere(snapshot: &ClusterSnapshot<'_>, node: &Node, plan: &mut Plan) {
     for task in to_drain(snapshot.state(), &node.name) {
         if task.desired == DesiredState::Run

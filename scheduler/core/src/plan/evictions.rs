@@ -13,14 +13,16 @@ use crate::disruption_budget::DisruptionBudgets;
 use crate::place::replacing::start_constraints;
 use crate::place::room::{DISPLACED_MAX, automatic_target, relieving};
 use crate::place::{
-    ClusterSnapshot, Horizon, Ranking, TaskRequirements, check_capacity, is_crashing, stop_and_move, to_drain,
+    ClusterSnapshot, Horizon, Ranking, TaskRequirements, check_capacity, is_crashing,
+    stop_and_move, to_drain,
 };
 use crate::state::State;
 use crate::volume_replication::VolumeGroup;
 
 /// How long a probe must fail before tasks leave. Other nodes may be about to report the same.
 const FAULT_DELAY_MS: u64 = 10_000;
-/// How long it must fail before a task that hasn't migrated is restarted, unless its lease is longer.
+/// How long it must fail before a task that hasn't migrated is restarted, unless its lease is
+/// longer.
 const RESTART_DELAY_MS: u64 = 60_000;
 const EVICTIONS_PER_NODE_MAX: usize = 2;
 /// Smaller volumes don't relieve a disk.
@@ -39,11 +41,14 @@ pub(super) fn plan_evictions<'a>(
     budgets: &mut DisruptionBudgets<'a>,
     plan: &mut Plan,
 ) {
-    for node in snapshot.state().nodes().values().filter(|node| node.is_responsive() && !node.draining) {
+    for node in
+        snapshot.state().nodes().values().filter(|node| node.is_responsive() && !node.draining)
+    {
         if let Some(eviction) = suffering(snapshot, node)
             .or_else(|| overcommitting(snapshot, node))
             .or_else(|| filling_disk(snapshot, node))
-            && super::drain::outgoing_migrations(snapshot.state(), &node.name) < EVICTIONS_PER_NODE_MAX
+            && super::drain::outgoing_migrations(snapshot.state(), &node.name)
+                < EVICTIONS_PER_NODE_MAX
         {
             evict_one(snapshot, budgets, eviction, plan);
         }
@@ -69,8 +74,9 @@ fn evict_one<'a>(
         budgets.take(task);
         snapshot.migrate(task, &target);
         plan.push_migration(&task.id, target, &reason);
-    } else if let Some((task, stop)) =
-        tasks.iter().find_map(|task| Some((task, restart_elsewhere(snapshot, task, fault_since_ms?)?)))
+    } else if let Some((task, stop)) = tasks
+        .iter()
+        .find_map(|task| Some((task, restart_elsewhere(snapshot, task, fault_since_ms?)?)))
     {
         let event = Op::RecordEvent {
             object: format!("task/{}", task.id),
@@ -82,13 +88,18 @@ fn evict_one<'a>(
     }
 }
 
-/// Returns the command that restarts a task on another node, if the loss of its node would have by now,
-/// or it has no memory to lose.
-fn restart_elsewhere(snapshot: &ClusterSnapshot<'_>, task: &Task, fault_since_ms: u64) -> Option<Op> {
+/// Returns the command that restarts a task on another node, if the loss of its node would have by
+/// now, or it has no memory to lose.
+fn restart_elsewhere(
+    snapshot: &ClusterSnapshot<'_>,
+    task: &Task,
+    fault_since_ms: u64,
+) -> Option<Op> {
     let state = snapshot.state();
     let spec = &state.workload(&task.id.workload)?.spec;
     // Otherwise, several tasks would be stopped for the same free capacity.
-    let is_on_its_way = |other: &Task| other.desired == DesiredState::Stop && other.suspended.is_none();
+    let is_on_its_way =
+        |other: &Task| other.desired == DesiredState::Stop && other.suspended.is_none();
     if !spec.migration.automatic
         || task.migration.is_some()
         || state.tasks_on(task.node.as_ref()?).any(is_on_its_way)
@@ -98,8 +109,8 @@ fn restart_elsewhere(snapshot: &ClusterSnapshot<'_>, task: &Task, fault_since_ms
 
     // A task that has started here during the fault has failed to move its volumes.
     let has_returned = spec.template.has_volumes() && task.observed.since_ms > fault_since_ms;
-    let is_allowed =
-        spec.node_loss() == NodeLossPolicy::Restart || spec.migration.fallback == MigrationFallback::Restart;
+    let is_allowed = spec.node_loss() == NodeLossPolicy::Restart
+        || spec.migration.fallback == MigrationFallback::Restart;
     let due_ms = fault_since_ms + RESTART_DELAY_MS.max(state.epoch_grants().lease_ms(&task.id));
     let is_stuck = snapshot.now_ms() >= due_ms && !may_migrate_soon(snapshot, task);
     if !(is_crashing(task) || (is_allowed && is_stuck && !has_returned)) {
@@ -108,7 +119,9 @@ fn restart_elsewhere(snapshot: &ClusterSnapshot<'_>, task: &Task, fault_since_ms
 
     let mut constraints = start_constraints(snapshot, task, spec);
     constraints.needs.pinned = None;
-    Ranking::new(snapshot, constraints).nodes().find(|node| task.node.as_ref() != Some(&node.name))?;
+    Ranking::new(snapshot, constraints)
+        .nodes()
+        .find(|node| task.node.as_ref() != Some(&node.name))?;
 
     stop_and_move(snapshot, task)
 }
@@ -165,7 +178,8 @@ fn overcommitting<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evi
     }
 
     let blocker =
-        check_capacity(snapshot.reserved(&node.name, Horizon::AfterDepartures).amounts, capacity).err()?;
+        check_capacity(snapshot.reserved(&node.name, Horizon::AfterDepartures).amounts, capacity)
+            .err()?;
 
     Some(Eviction {
         tasks: relieving(snapshot, node, &blocker),
@@ -174,7 +188,8 @@ fn overcommitting<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Evi
     })
 }
 
-/// Returns the tasks with the largest volumes on a node under disk pressure, unless space is about to be freed.
+/// Returns the tasks with the largest volumes on a node under disk pressure, unless space is about
+/// to be freed.
 fn filling_disk<'a>(snapshot: &ClusterSnapshot<'a>, node: &Node) -> Option<Eviction<'a>> {
     let state = snapshot.state();
     if !node.disk_pressure || is_freeing_disk(state, &node.name) {

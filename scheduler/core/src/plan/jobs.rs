@@ -1,24 +1,28 @@
-//! Plans jobs and cron jobs: starts runs that are due, records their outcome, and deletes finished jobs after
-//! their TTL.
+//! Plans jobs and cron jobs: starts runs that are due, records their outcome, and deletes finished
+//! jobs after their TTL.
 
-use super::Plan;
-use crate::command::Op;
-use crate::outcome::Change;
-use crate::state::State;
+use std::time::Duration;
+
 use dray_model::ids::TaskId;
 use dray_model::job::{ConcurrencyPolicy, CronPolicy, JobRun};
 use dray_model::schedule::Schedule;
 use dray_model::task::TaskStatus;
 use dray_model::update::TaskFailure;
 use dray_model::{DesiredState, Task, TaskPhase, Workload};
-use std::time::Duration;
 
-/// How long a node may retry starting a job's task before the job run fails. The cause may be transient, or
-/// permanent such as a command missing from the container image.
+use super::Plan;
+use crate::command::Op;
+use crate::outcome::Change;
+use crate::state::State;
+
+/// How long a node may retry starting a job's task before the job run fails. The cause may be
+/// transient, or permanent such as a command missing from the container image.
 const TASK_START_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn plan_runs(state: &State, now_ms: u64, plan: &mut Plan) {
-    for workload in state.unsettled().filter(|workload| workload.spec.kind.is_job() && !workload.deleting) {
+    for workload in
+        state.unsettled().filter(|workload| workload.spec.kind.is_job() && !workload.deleting)
+    {
         if let Some(run) = workload.run() {
             match run.ended_ms {
                 None => plan_completion(state, workload, run, now_ms, plan),
@@ -43,7 +47,8 @@ fn plan_completion(state: &State, workload: &Workload, run: &JobRun, now_ms: u64
     if failure.is_none() && done < workload.slots().len() {
         return;
     }
-    let reason = failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.reason.clone());
+    let reason =
+        failure.as_ref().map_or_else(|| "all tasks succeeded".into(), |f| f.reason.clone());
     let name = workload.name.clone();
     let revision = workload.revision;
     plan.push(Op::FinishRun { workload: name, revision, failure: failure.map(Box::new) }, reason);
@@ -65,7 +70,11 @@ fn task_failure(state: &State, task: &Task, now_ms: u64) -> Option<TaskFailure> 
         1 => " after 1 restart".into(),
         restarts => format!(" after {restarts} restarts"),
     };
-    let how = if message.is_empty() { format!("exited with code {}", exit.code) } else { message.clone() };
+    let how = if message.is_empty() {
+        format!("exited with code {}", exit.code)
+    } else {
+        message.clone()
+    };
     Some(failure(&task.id, format!("{how}{again}")))
 }
 
@@ -77,20 +86,23 @@ fn failure(task: &TaskId, reason: String) -> TaskFailure {
 fn deadline_failure(workload: &Workload, run: &JobRun, now_ms: u64) -> Option<String> {
     let deadline = workload.spec.job.as_ref()?.active_deadline?;
     let passed = Duration::from_millis(now_ms.saturating_sub(run.started_ms));
-    (passed >= deadline).then(|| format!("exceeded its deadline of {}", humantime::format_duration(deadline)))
+    (passed >= deadline)
+        .then(|| format!("exceeded its deadline of {}", humantime::format_duration(deadline)))
 }
 
 /// Deletes a finished job once its `ttlAfterFinished` has expired. The job's volumes are kept.
 fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Plan) {
     let ttl_after_finished = workload.spec.job.as_ref().and_then(|job| job.ttl_after_finished);
-    let Some(ttl_after_finished) = ttl_after_finished.filter(|_| workload.spec.cron.is_none()) else {
+    let Some(ttl_after_finished) = ttl_after_finished.filter(|_| workload.spec.cron.is_none())
+    else {
         return;
     };
     if Duration::from_millis(now_ms.saturating_sub(ended_ms)) >= ttl_after_finished {
         let object = Change::Workload(workload.name.clone());
         let etag = workload.etag.clone();
         let op = Box::new(Op::DeleteWorkload { name: workload.name.clone(), volumes: false });
-        let reason = format!("the job finished {} ago", humantime::format_duration(ttl_after_finished));
+        let reason =
+            format!("the job finished {} ago", humantime::format_duration(ttl_after_finished));
         plan.push(Op::IfMatch { object, etag, op }, reason);
     }
 }
@@ -98,7 +110,9 @@ fn plan_deletion(workload: &Workload, ended_ms: u64, now_ms: u64, plan: &mut Pla
 /// Starts or skips the most recent due run of a cron job.
 fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan) {
     // The schedule was validated when the workload was applied.
-    let Some(due_ms) = Schedule::of(cron).ok().and_then(|schedule| schedule.last(now_ms)) else { return };
+    let Some(due_ms) = Schedule::of(cron).ok().and_then(|schedule| schedule.last(now_ms)) else {
+        return;
+    };
     if due_ms <= workload.scheduled_ms {
         return;
     }
@@ -120,11 +134,13 @@ fn plan_due(workload: &Workload, cron: &CronPolicy, now_ms: u64, plan: &mut Plan
     }
 }
 
-/// Stops the tasks of a job's earlier run once a new run has started. They are then placed again for the new
-/// run.
+/// Stops the tasks of a job's earlier run once a new run has started. They are then placed again
+/// for the new run.
 fn plan_superseded(state: &State, workload: &Workload, plan: &mut Plan) {
     let is_former = |task: &&Task| {
-        task.revision != workload.revision && task.desired == DesiredState::Run && !state.is_vacant(task)
+        task.revision != workload.revision
+            && task.desired == DesiredState::Run
+            && !state.is_vacant(task)
     };
     for task in state.desired_tasks_of(workload).filter(is_former) {
         let op = Op::StopTask { task: task.id.clone() };

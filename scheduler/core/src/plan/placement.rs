@@ -1,5 +1,10 @@
-//! Assigns a node to every pending task: new tasks, replaced tasks whose old revision has stopped, and tasks
-//! of lost nodes.
+//! Assigns a node to every pending task: new tasks, replaced tasks whose old revision has stopped,
+//! and tasks of lost nodes.
+
+use std::cmp::Reverse;
+
+use dray_model::ids::NodeName;
+use dray_model::{Task, TaskPhase, Workload};
 
 use super::Plan;
 use crate::checkpoints::start_source;
@@ -10,23 +15,22 @@ use crate::place::waiting::{moving_to, remaining_parallelism};
 use crate::place::{ClusterSnapshot, Constraints, Horizon, PinnedNode, Ranking, TaskRequirements};
 use crate::refusal::PlacementBlocker;
 use crate::state::State;
-use dray_model::ids::NodeName;
-use dray_model::{Task, TaskPhase, Workload};
-use std::cmp::Reverse;
 
-/// Bounds planning time for a workload whose placement rules require ranking all nodes again for each task:
-/// the maximum number of node scores per reconciliation pass. Remaining tasks are placed in the next pass.
+/// Bounds planning time for a workload whose placement rules require ranking all nodes again for
+/// each task: the maximum number of node scores per reconciliation pass. Remaining tasks are placed
+/// in the next pass.
 const RANKED_NODES_MAX: usize = 20_000;
 /// How long the balancer gets to free capacity on a volume's node, which is quicker than a copy.
 const VOLUME_MOVE_DELAY_MS: u64 = 15_000;
 
 pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut Plan) {
     for workload in by_priority(snapshot.state()) {
-        // For these tasks no node fits, or the best one is silent. Reserve capacity that is being freed, so
-        // that later tasks don't take it.
+        // For these tasks no node fits, or the best one is silent. Reserve capacity that is being
+        // freed, so that later tasks don't take it.
         for constraints in place_pending(workload, snapshot, plan) {
             snapshot.remove_stopping();
-            if constraints.reserve_after_departures(snapshot).is_none() && constraints.needs.pinned.is_none()
+            if constraints.reserve_after_departures(snapshot).is_none()
+                && constraints.needs.pinned.is_none()
             {
                 break;
             }
@@ -34,11 +38,13 @@ pub(super) fn plan_placements<'a>(snapshot: &mut ClusterSnapshot<'a>, plan: &mut
     }
 }
 
-/// Returns the workloads that may have pending tasks, in placement order: highest priority first, and within
-/// a priority, those with `affinity.with` last.
+/// Returns the workloads that may have pending tasks, in placement order: highest priority first,
+/// and within a priority, those with `affinity.with` last.
 pub(crate) fn by_priority(state: &State) -> Vec<&Workload> {
     let mut all: Vec<_> = state.unsettled().collect();
-    all.sort_by_key(|one| (Reverse(one.spec.priority), !one.spec.template.affinity.with.is_empty()));
+    all.sort_by_key(|one| {
+        (Reverse(one.spec.priority), !one.spec.template.affinity.with.is_empty())
+    });
     all
 }
 
@@ -47,25 +53,32 @@ pub(crate) fn tasks_to_place<'a>(
     state: &'a State,
     workload: &'a Workload,
 ) -> impl Iterator<Item = (&'a Task, TaskRequirements)> {
-    let waiting =
-        state.waiting_of(workload).take(remaining_parallelism(state, workload).unwrap_or(usize::MAX));
+    let waiting = state
+        .waiting_of(workload)
+        .take(remaining_parallelism(state, workload).unwrap_or(usize::MAX));
     let needs = move |task: &Task| {
-        TaskRequirements::to_start(state, &task.id, &workload.spec, &start_source(state, task, workload))
+        TaskRequirements::to_start(
+            state,
+            &task.id,
+            &workload.spec,
+            &start_source(state, task, workload),
+        )
     };
     waiting
         .filter(|task| task.suspended.is_none() && moving_to(state, task).is_none())
         .map(move |task| (task, needs(task)))
 }
 
-/// Places a workload's pending tasks, and returns the constraints of the first few that fit on no node.
+/// Places a workload's pending tasks, and returns the constraints of the first few that fit on no
+/// node.
 fn place_pending<'a>(
     workload: &Workload,
     snapshot: &mut ClusterSnapshot<'a>,
     plan: &mut Plan,
 ) -> Vec<Constraints> {
     const UNPLACED_MAX: usize = 16;
-    // A workload's tasks differ only in leftovers from migrations, checkpoints to restore, pinned nodes and floating IPs.
-    // Rank the nodes once for all tasks with none of these.
+    // A workload's tasks differ only in leftovers from migrations, checkpoints to restore, pinned
+    // nodes and floating IPs. Rank the nodes once for all tasks with none of these.
     let mut common: Option<Ranking<'a>> = None;
     let state = snapshot.state();
     let mut unplaced = Vec::new();
@@ -75,8 +88,8 @@ fn place_pending<'a>(
             break;
         }
         if task.nominated_node.is_some()
-            && let Some((node, when)) =
-                Constraints::new(snapshot, &workload.name, needs.clone()).reserve_nominated(snapshot, task)
+            && let Some((node, when)) = Constraints::new(snapshot, &workload.name, needs.clone())
+                .reserve_nominated(snapshot, task)
         {
             if when == Horizon::Now {
                 place(task, node.clone(), plan);
@@ -89,8 +102,9 @@ fn place_pending<'a>(
             && needs.pinned.is_none()
             && needs.floating_ip == Ok(None);
         let reused = common.take().filter(|_| is_common);
-        let mut ranking = reused
-            .unwrap_or_else(|| Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs)));
+        let mut ranking = reused.unwrap_or_else(|| {
+            Ranking::new(snapshot, Constraints::new(snapshot, &workload.name, needs))
+        });
         let node = ranking.reserve_best(snapshot);
         let is_stale = node.is_some() && ranking.constraints.has_domains();
         if node.is_none() {
@@ -123,7 +137,8 @@ fn plan_volume_move(
     let Some(node) = state.node(node).filter(|node| node.outage.is_none()) else { return };
     let Err(blocker) = constraints.check(snapshot, node, Horizon::AfterDepartures) else { return };
 
-    let may_pass = shortfall(&blocker).is_some() || matches!(blocker, PlacementBlocker::Leftover { .. });
+    let may_pass =
+        shortfall(&blocker).is_some() || matches!(blocker, PlacementBlocker::Leftover { .. });
     if may_pass && snapshot.now_ms() < task.observed.last_transition_ms + VOLUME_MOVE_DELAY_MS {
         return;
     }

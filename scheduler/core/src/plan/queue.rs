@@ -1,15 +1,18 @@
-//! The migration queue, which enforces the limits on concurrent migrations per node and per link (pair of
-//! nodes). Drains go first, namespaces take turns, and each one's migrations start in request order. A migration
-//! that waits only for its link doesn't block other migrations from using its nodes.
+//! The migration queue, which enforces the limits on concurrent migrations per node and per link
+//! (pair of nodes). Drains go first, namespaces take turns, and each one's migrations start in
+//! request order. A migration that waits only for its link doesn't block other migrations from
+//! using its nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::ids::MigrationId;
+use dray_model::{Migration, MigrationPhase};
 
 use super::{Plan, PlanStep, PlannerConfig};
 use crate::apply::apply;
 use crate::command::{Command, Op};
 use crate::migration_group::{self, Lane, LimitScope};
 use crate::state::State;
-use dray_model::ids::MigrationId;
-use dray_model::{Migration, MigrationPhase};
-use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig, plan: &mut Plan) {
     let mut busy_by_lane = BTreeMap::new();
@@ -20,13 +23,17 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
     for members in waiting(state) {
         let Some(first) = members.first() else { continue };
         if let Some(failure) = blocker(state, &members) {
-            plan.push(Op::AbortMigration { id: first.id, failure }, "the migration can no longer start");
+            plan.push(
+                Op::AbortMigration { id: first.id, failure },
+                "the migration can no longer start",
+            );
             continue;
         }
 
         let lane = Lane::of(first);
-        let busy =
-            busy_by_lane.entry(lane).or_insert_with(|| migration_group::in_progress(state, lane, now_ms));
+        let busy = busy_by_lane
+            .entry(lane)
+            .or_insert_with(|| migration_group::in_progress(state, lane, now_ms));
         let waited_for = waited_for_by_lane.entry(lane).or_default();
         let scopes = migration_group::limit_scopes(members.iter().copied());
         let full = |scope: &LimitScope<'_>| {
@@ -46,9 +53,13 @@ pub(super) fn plan_admissions(state: &State, now_ms: u64, config: &PlannerConfig
     }
 }
 
-/// If `steps` only request migrations, returns those that start them, so that a drain needs one log entry
-/// for both. If another request comes first and takes an ID, `apply` still checks the limits.
-pub fn admissions_after(steps: &[PlanStep], state: &State, config: &PlannerConfig) -> Vec<PlanStep> {
+/// If `steps` only request migrations, returns those that start them, so that a drain needs one log
+/// entry for both. If another request comes first and takes an ID, `apply` still checks the limits.
+pub fn admissions_after(
+    steps: &[PlanStep],
+    state: &State,
+    config: &PlannerConfig,
+) -> Vec<PlanStep> {
     if steps.is_empty() || !steps.iter().all(|step| matches!(step.op, Op::CreateMigration { .. })) {
         return Vec::new();
     }

@@ -1,12 +1,13 @@
-//! Keeps one task in each of a workload's slots (replica ordinals): creates missing tasks, stops surplus
-//! ones, and removes them once stopped.
+//! Keeps one task in each of a workload's slots (replica ordinals): creates missing tasks, stops
+//! surplus ones, and removes them once stopped.
+
+use dray_model::ids::TaskId;
+use dray_model::spec::WorkloadKind;
+use dray_model::{DesiredState, Task, TaskPhase, Workload};
 
 use super::Plan;
 use crate::command::Op;
 use crate::state::State;
-use dray_model::ids::TaskId;
-use dray_model::spec::WorkloadKind;
-use dray_model::{DesiredState, Task, TaskPhase, Workload};
 
 pub(super) fn plan_slots(state: &State, plan: &mut Plan) {
     // Steps that would be refused must not fill every plan.
@@ -56,8 +57,8 @@ fn surplus_reason(workload: &Workload) -> String {
     }
 }
 
-/// Removes a surplus task's record if no node has the right to run the task. Otherwise asks its node to stop
-/// it first.
+/// Removes a surplus task's record if no node has the right to run the task. Otherwise asks its
+/// node to stop it first.
 fn plan_removal(state: &State, task: &Task, reason: &str, plan: &mut Plan) {
     if state.is_vacant(task) {
         plan.push_for(&task.id, Op::RemoveTask { task: task.id.clone() }, reason);

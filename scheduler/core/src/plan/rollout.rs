@@ -1,16 +1,23 @@
-//! Rolling updates: replaces a workload's tasks in batches, highest ordinal first. The next batch starts only
-//! when the previous one is steady, meaning ready for `minReady`.
+//! Rolling updates: replaces a workload's tasks in batches, highest ordinal first. The next batch
+//! starts only when the previous one is steady, meaning ready for `minReady`.
 //!
 //! ```text
 //! a new revision --> replace <--> wait --all tasks are steady--> settled
 //!                       |-----------'--a new task fails--> roll back to the old revision, or pause the update
 //! ```
 //!
-//! With `order: startFirst`, surge tasks run for the duration of the update. They are created first, and no
-//! other task is replaced until they are steady.
+//! With `order: startFirst`, surge tasks run for the duration of the update. They are created
+//! first, and no other task is replaced until they are steady.
 //!
-//! If no earlier revision was working, there is no [`Rollout`]. A running task then counts as steady, and the
-//! update can't fail.
+//! If no earlier revision was working, there is no [`Rollout`]. A running task then counts as
+//! steady, and the update can't fail.
+
+use std::time::Duration;
+
+use dray_model::task::TaskStatus;
+use dray_model::update::{Rollout, TaskFailure, UpdatePolicy};
+use dray_model::{DesiredState, Task, TaskPhase, Workload};
+use humantime::format_duration;
 
 use super::Plan;
 use crate::command::Op;
@@ -19,11 +26,6 @@ use crate::place::ClusterSnapshot;
 use crate::place::replacing::{Replacement, replacement, start_constraints};
 use crate::place::waiting::{PendingReasons, pending_reason};
 use crate::state::State;
-use dray_model::task::TaskStatus;
-use dray_model::update::{Rollout, TaskFailure, UpdatePolicy};
-use dray_model::{DesiredState, Task, TaskPhase, Workload};
-use humantime::format_duration;
-use std::time::Duration;
 
 pub(super) fn plan_updates<'a>(
     mut snapshot: ClusterSnapshot<'a>,
@@ -38,7 +40,9 @@ pub(super) fn plan_updates<'a>(
             UpdateAction::Wait => {}
             UpdateAction::Replace(tasks) => {
                 for task in tasks {
-                    if let Err(why) = plan_replacement(&mut snapshot, budgets, (workload, task), plan) {
+                    if let Err(why) =
+                        plan_replacement(&mut snapshot, budgets, (workload, task), plan)
+                    {
                         if update.has_stalled() {
                             plan_failure(workload, failure(task, &why), plan);
                         }
@@ -47,7 +51,10 @@ pub(super) fn plan_updates<'a>(
                 }
             }
             UpdateAction::Settle => {
-                let op = Op::CompleteUpdate { workload: workload.name.clone(), revision: workload.revision };
+                let op = Op::CompleteUpdate {
+                    workload: workload.name.clone(),
+                    revision: workload.revision,
+                };
                 plan.push(op, "all tasks are ready");
             }
             UpdateAction::Fail(failure) => plan_failure(workload, failure, plan),
@@ -65,7 +72,8 @@ fn plan_replacement<'a>(
     let is_serving = workload.rollout.is_some() && task.observed.phase == TaskPhase::Running;
     let step = if is_serving { Some(replacement(snapshot, workload, task)?) } else { None };
 
-    // Without surge tasks, a disruption budget of 0 would block every replacement, so it is ignored.
+    // Without surge tasks, a disruption budget of 0 would block every replacement, so it is
+    // ignored.
     let ignores_budget = workload.spec.max_unavailable == Some(0) && workload.surge() == 0;
     if !ignores_budget && !budgets.take(task) {
         return Err("not replaced, because the disruption budget is used up".into());
@@ -121,7 +129,8 @@ enum UpdateAction<'a> {
 enum SlotStatus<'a> {
     /// The task runs an old revision and can be replaced.
     Old { task: &'a Task, ready: bool },
-    /// The task runs an old revision and is migrating. It isn't replaced until the migration finishes.
+    /// The task runs an old revision and is migrating. It isn't replaced until the migration
+    /// finishes.
     Migrating,
     /// The task is being replaced by the rolling update, or hasn't been ready for `minReady` yet.
     Progressing,
@@ -146,7 +155,8 @@ impl<'a> Update<'a> {
         let mut reasons = PendingReasons::new(self.state);
         let (away, there): (Vec<&Task>, Vec<&Task>) =
             self.state.desired_tasks_of(self.workload).rev().partition(|task| {
-                self.is_unavailable_daemon(task) || (self.was_pending(task) && reasons.is_stuck(task))
+                self.is_unavailable_daemon(task)
+                    || (self.was_pending(task) && reasons.is_stuck(task))
             });
         let expected = self.workload.wanted() - u32::try_from(away.len()).unwrap_or(0);
         if expected == 0
@@ -190,7 +200,8 @@ impl<'a> Update<'a> {
     fn was_pending(&self, task: &Task) -> bool {
         let is_outdated =
             |other: &Task| other.revision != self.workload.revision && !self.state.is_vacant(other);
-        let is_candidate = self.state.is_waiting(task) && !self.is_surge(task) && task.suspended.is_none();
+        let is_candidate =
+            self.state.is_waiting(task) && !self.is_surge(task) && task.suspended.is_none();
         is_candidate
             && match self.workload.rollout {
                 Some(rollout) => {
@@ -205,8 +216,10 @@ impl<'a> Update<'a> {
     fn has_stalled(&self) -> bool {
         let Some(rollout) = self.workload.rollout else { return false };
         let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
-        let new =
-            self.state.desired_tasks_of(self.workload).filter(|task| task.revision == self.workload.revision);
+        let new = self
+            .state
+            .desired_tasks_of(self.workload)
+            .filter(|task| task.revision == self.workload.revision);
         let started_ms = new.map(|task| task.observed.since_ms).fold(rollout.since_ms, u64::max);
 
         self.elapsed(started_ms) >= progress_deadline.saturating_add(min_ready)
@@ -218,29 +231,34 @@ impl<'a> Update<'a> {
         is_new && task.observed.phase == TaskPhase::Running
     }
 
-    /// Returns a failure if the update has made no progress for too long because a task's readiness keeps
-    /// flapping.
+    /// Returns a failure if the update has made no progress for too long because a task's readiness
+    /// keeps flapping.
     fn flapping_failure(&self, task: &Task) -> Option<TaskFailure> {
         let UpdatePolicy { progress_deadline, min_ready, .. } = self.policy();
         self.has_stalled().then(|| {
             let within = format_duration(progress_deadline);
             let min_ready = format_duration(min_ready);
-            failure(task, &format!("did not stay ready for {min_ready} within the deadline of {within}"))
+            failure(
+                task,
+                &format!("did not stay ready for {min_ready} within the deadline of {within}"),
+            )
         })
     }
 
-    /// Chooses the tasks that a rolling update replaces next. Tasks that aren't running serve no traffic and
-    /// are all replaced at once. Running tasks are replaced in batches, unready ones first. Even those go in
-    /// batches, because they may only be overloaded and still serve traffic.
+    /// Chooses the tasks that a rolling update replaces next. Tasks that aren't running serve no
+    /// traffic and are all replaced at once. Running tasks are replaced in batches, unready ones
+    /// first. Even those go in batches, because they may only be overloaded and still serve
+    /// traffic.
     fn replace(&self, old: &[(&'a Task, bool)], progressing: u32) -> UpdateAction<'a> {
         let tasks = old.iter().map(|(task, _)| *task);
-        let ended: Vec<&Task> = tasks.filter(|task| task.observed.phase != TaskPhase::Running).collect();
+        let ended: Vec<&Task> =
+            tasks.filter(|task| task.observed.phase != TaskPhase::Running).collect();
         if !ended.is_empty() {
             return UpdateAction::Replace(ended);
         }
         let all_ready = old.iter().all(|(_, ready)| *ready);
-        let batch_size =
-            usize::try_from(self.policy().parallelism.saturating_sub(progressing)).unwrap_or(usize::MAX);
+        let batch_size = usize::try_from(self.policy().parallelism.saturating_sub(progressing))
+            .unwrap_or(usize::MAX);
         let candidates = old.iter().filter(|(_, ready)| *ready == all_ready).map(|(task, _)| *task);
         let chosen: Vec<&Task> = candidates.take(batch_size).collect();
         if chosen.is_empty() { UpdateAction::Wait } else { UpdateAction::Replace(chosen) }
@@ -251,8 +269,8 @@ impl<'a> Update<'a> {
         self.workload.surge() > 0 && task.id.slot >= self.workload.spec.replicas
     }
 
-    /// Whether a daemon task's node is lost or has never had capacity for it. A rolling update doesn't wait
-    /// for such tasks.
+    /// Whether a daemon task's node is lost or has never had capacity for it. A rolling update
+    /// doesn't wait for such tasks.
     fn is_unavailable_daemon(&self, task: &Task) -> bool {
         let Some(node) = self.workload.daemon_slots.get(&task.id.slot) else { return false };
         let is_lost = !self.state.is_ready(node);
@@ -273,8 +291,8 @@ impl<'a> Update<'a> {
             return SlotStatus::Progressing;
         }
         match (vacant, task.revision == self.workload.revision) {
-            // The task was replaced or is a surge task, and has no node yet. Other tasks without a node say
-            // nothing about the revision's health.
+            // The task was replaced or is a surge task, and has no node yet. Other tasks without a
+            // node say nothing about the revision's health.
             (true, _) if task.observed.phase == TaskPhase::Stopped || self.is_surge(task) => {
                 self.deadline_failure(task).map_or(SlotStatus::Progressing, SlotStatus::Failed)
             }
@@ -297,13 +315,17 @@ impl<'a> Update<'a> {
             (container.running || !exit.success()).then_some((&container.name, exit.code))
         });
         match phase {
-            TaskPhase::Running if let Some((name, code)) = crashed => {
-                SlotStatus::Failed(failure(task, &format!("container {name} exited with code {code}")))
-            }
+            TaskPhase::Running if let Some((name, code)) = crashed => SlotStatus::Failed(failure(
+                task,
+                &format!("container {name} exited with code {code}"),
+            )),
             // The task exited and restarted before its node reported the exit.
             TaskPhase::Running if task.observed.restarts > 0 && has_ended => {
                 let code = last_exit.map_or(0, |exit| exit.code);
-                SlotStatus::Failed(failure(task, &format!("exited with code {code} and was restarted")))
+                SlotStatus::Failed(failure(
+                    task,
+                    &format!("exited with code {code} and was restarted"),
+                ))
             }
             TaskPhase::Running if task.observed.is_ready() => {
                 if self.elapsed(*last_transition_ms) >= min_ready {
@@ -319,7 +341,9 @@ impl<'a> Update<'a> {
             TaskPhase::Exited if last_exit.is_none_or(|exit| exit.success()) => SlotStatus::Steady,
             TaskPhase::Exited => SlotStatus::Failed(failure(task, message)),
             // Give the node time to retry, because the failure may be transient.
-            TaskPhase::Failed if self.elapsed(rollout.since_ms.max(*last_transition_ms)) >= min_ready => {
+            TaskPhase::Failed
+                if self.elapsed(rollout.since_ms.max(*last_transition_ms)) >= min_ready =>
+            {
                 SlotStatus::Failed(failure(task, message))
             }
             TaskPhase::Pending
@@ -343,7 +367,8 @@ impl<'a> Update<'a> {
         let waits = self.elapsed(task.observed.last_transition_ms.max(since_ms));
         (waits >= deadline).then(|| {
             let within = format_duration(deadline);
-            let why = pending_reason(self.state, task).unwrap_or_else(|| task.observed.message.clone());
+            let why =
+                pending_reason(self.state, task).unwrap_or_else(|| task.observed.message.clone());
             failure(task, &format!("not ready within {within}: {why}"))
         })
     }
@@ -358,8 +383,8 @@ impl<'a> Update<'a> {
     }
 }
 
-/// Returns the update status of a task of the current revision if the workload has no [`Rollout`] record, in
-/// which case readiness is ignored and running is enough.
+/// Returns the update status of a task of the current revision if the workload has no [`Rollout`]
+/// record, in which case readiness is ignored and running is enough.
 fn status_without_rollout(task: &Task) -> SlotStatus<'static> {
     match task.observed.phase {
         TaskPhase::Running | TaskPhase::Exited => SlotStatus::Steady,

@@ -1,23 +1,28 @@
-//! Plans volume replication for volume groups (all volumes of one task): places required volume replicas,
-//! removes unneeded ones, reports replication lag, and fails tasks over to replicas. Volumes that no task is
-//! using leave their node the same way: they are replicated, and the replica is promoted to primary.
+//! Plans volume replication for volume groups (all volumes of one task): places required volume
+//! replicas, removes unneeded ones, reports replication lag, and fails tasks over to replicas.
+//! Volumes that no task is using leave their node the same way: they are replicated, and the
+//! replica is promoted to primary.
+
+use std::collections::BTreeMap;
+
+use dray_model::ids::NodeName;
+use dray_model::{Liveness, Node};
 
 use super::{Plan, PlannerConfig};
 use crate::command::Op;
 use crate::place::{ClusterSnapshot, Horizon};
 use crate::state::State;
 use crate::volume_replication::VolumeGroup;
-use dray_model::ids::NodeName;
-use dray_model::{Liveness, Node};
-use std::collections::BTreeMap;
 
 /// Fails tasks on lost nodes over to their volume replicas.
 pub(super) fn plan_failovers(state: &State, plan: &mut Plan) {
-    let lost =
-        state.nodes().values().filter(|node| node.liveness == Liveness::Lost && !state.is_removable(node));
+    let lost = state
+        .nodes()
+        .values()
+        .filter(|node| node.liveness == Liveness::Lost && !state.is_removable(node));
     for node in lost {
-        // Includes tasks that are no longer assigned to the node but wait for it because it holds their
-        // volumes.
+        // Includes tasks that are no longer assigned to the node but wait for it because it holds
+        // their volumes.
         let slots = state.volumes().on_node(&node.name).filter(|volume| !volume.id.is_detached());
         for task in slots.filter_map(|volume| state.task(&volume.id.task)) {
             if state.is_waiting(task) && state.can_fail_over(&task.id) {
@@ -36,14 +41,16 @@ pub(super) fn plan_replication(
 ) {
     let state = snapshot.state();
     let mut planner = ReplicaPlanner { state, snapshot, now_ms, config, plan, counts: None };
-    // While a primary's node is lost, leave its replicas untouched: they may be the only remaining data.
+    // While a primary's node is lost, leave its replicas untouched: they may be the only remaining
+    // data.
     for group in VolumeGroup::all(state).filter(|group| state.is_ready(&group.first().node)) {
         planner.plan_replica(&group);
     }
 }
 
 fn is_past_rebuild_delay(node: &Node, now_ms: u64, config: &PlannerConfig) -> bool {
-    node.liveness == Liveness::Lost && now_ms.saturating_sub(node.since_ms) >= config.rebuild_delay_ms
+    node.liveness == Liveness::Lost
+        && now_ms.saturating_sub(node.since_ms) >= config.rebuild_delay_ms
 }
 
 struct ReplicaPlanner<'a, 'p> {
@@ -63,23 +70,29 @@ impl<'a> ReplicaPlanner<'a, '_> {
         // After a workload is deleted, a volume's replica is kept as long as the volume.
         let has_no_workload = !id.is_detached() && workload.is_none();
         let is_being_deleted = workload.is_some_and(|workload| workload.deleting);
-        if is_being_deleted || (group.must_leave() && group.is_idle() && self.plan_idle_migration(group)) {
+        if is_being_deleted
+            || (group.must_leave() && group.is_idle() && self.plan_idle_migration(group))
+        {
             return;
         }
         if group.policy().is_some() {
             self.plan_required_replica(group);
-        } else if !has_no_workload && (group.has_replicas() || group.first().replication_error.is_some()) {
+        } else if !has_no_workload
+            && (group.has_replicas() || group.first().replication_error.is_some())
+        {
             self.push(group, Op::StopReplication { id: id.clone() }, "replication is disabled");
         }
     }
 
-    /// Plans the next step of migrating a group of volumes that no task is using to another node. Returns
-    /// `false` if no node can hold the volumes.
+    /// Plans the next step of migrating a group of volumes that no task is using to another node.
+    /// Returns `false` if no node can hold the volumes.
     fn plan_idle_migration(&mut self, group: &VolumeGroup<'a>) -> bool {
         let id = group.first().id.clone();
         let reason = format!("migrating the volume off {}", group.first().node);
         if !self.target(group).is_some_and(|node| group.may_move_to(node)) {
-            let Some(node) = self.choose(group, |node| group.may_move_to(node)) else { return false };
+            let Some(node) = self.choose(group, |node| group.may_move_to(node)) else {
+                return false;
+            };
             self.push(group, Op::StartReplication { id, node }, reason);
         } else if group.is_in_sync() {
             self.push(group, Op::PromoteReplica { id }, reason);
@@ -87,8 +100,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         true
     }
 
-    /// Keeps a volume group's replica on a usable node, and records an error if the replica is missing or
-    /// lags too far behind.
+    /// Keeps a volume group's replica on a usable node, and records an error if the replica is
+    /// missing or lags too far behind.
     fn plan_required_replica(&mut self, group: &VolumeGroup<'a>) {
         let id = group.first().id.clone();
         let target = self.target(group);
@@ -98,7 +111,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
                 && !node.draining
                 && group.fits(node)
         };
-        // A replica on a node where the task can't start is better than none, until another node is free.
+        // A replica on a node where the task can't start is better than none, until another node is
+        // free.
         let usable = target.filter(|node| is_usable(node));
         let is_better = |node: &Node| {
             node.is_schedulable() && group.fits(node) && (usable.is_none() || group.suits(node))
@@ -121,8 +135,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         }
     }
 
-    /// Returns a volume replication problem that is visible in the cluster state: a missing or lagging
-    /// replica. Transfer errors are reported by the node agents instead.
+    /// Returns a volume replication problem that is visible in the cluster state: a missing or
+    /// lagging replica. Transfer errors are reported by the node agents instead.
     fn problem(&self, group: &VolumeGroup<'a>) -> Option<String> {
         let Some(target) = self.target(group) else {
             return Some("no other schedulable node has enough disk space for a replica".into());
@@ -131,7 +145,8 @@ impl<'a> ReplicaPlanner<'a, '_> {
         (lag > group.policy()?.max_lag).then(|| match target.liveness {
             Liveness::Lost => format!("{} is lost", target.name),
             Liveness::Ready => format!(
-                "no snapshot has reached {} within maxLag: the transfer is too slow, or the task is starting or migrating",
+                "no snapshot has reached {} within maxLag: the transfer is too slow, or the task \
+                 is starting or migrating",
                 target.name
             ),
         })
@@ -145,21 +160,29 @@ impl<'a> ReplicaPlanner<'a, '_> {
         self.state.node(group.replica_node()?)
     }
 
-    /// Chooses the node for a volume replica. Prefers nodes that could run the volume's task, then those with
-    /// a partial replica or a base, then those with the fewest volume replicas.
-    fn choose(&mut self, group: &VolumeGroup<'a>, is_eligible: impl Fn(&Node) -> bool) -> Option<NodeName> {
+    /// Chooses the node for a volume replica. Prefers nodes that could run the volume's task, then
+    /// those with a partial replica or a base, then those with the fewest volume replicas.
+    fn choose(
+        &mut self,
+        group: &VolumeGroup<'a>,
+        is_eligible: impl Fn(&Node) -> bool,
+    ) -> Option<NodeName> {
         let state = self.state;
         let counts = self.counts.get_or_insert_with(|| count_replicas(state));
         let has_capacity = |node: &Node| {
             self.snapshot.free(node, Horizon::Now).disk_bytes >= group.bytes_needed_on(&node.name)
         };
-        let others = state
-            .nodes()
-            .values()
-            .filter(|node| node.name != group.first().node && is_eligible(node) && has_capacity(node));
+        let others = state.nodes().values().filter(|node| {
+            node.name != group.first().node && is_eligible(node) && has_capacity(node)
+        });
         let best = others.min_by_key(|node| {
             let has_part = group.volumes().any(|volume| volume.copy_on(&node.name).is_some());
-            (!group.suits(node), !has_part, counts.get(&node.name).copied().unwrap_or(0), &node.name)
+            (
+                !group.suits(node),
+                !has_part,
+                counts.get(&node.name).copied().unwrap_or(0),
+                &node.name,
+            )
         })?;
         *counts.entry(&best.name).or_default() += group.volumes().count();
         self.snapshot.reserve_disk(&best.name, group.bytes_needed_on(&best.name));

@@ -1,12 +1,13 @@
 //! IP address allocation from the cluster's CIDR range.
 
+use std::net::Ipv4Addr;
+
 use dray_model::address::ClusterCidr;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use std::net::Ipv4Addr;
 
-/// Offset of the gateway's IP address within the cluster's CIDR range. Every node's bridge has this address,
-/// so a container's default route stays valid after a migration.
+/// Offset of the gateway's IP address within the cluster's CIDR range. Every node's bridge has this
+/// address, so a container's default route stays valid after a migration.
 const GATEWAY: u32 = 1;
 
 /// IP address allocator. Allocates round-robin, so that a freed address isn't reused soon.
@@ -16,8 +17,8 @@ pub struct AddressPool {
     /// Offset within the CIDR range at which the search for a free IP address starts.
     next: u32,
     taken: OrdSet<u32>,
-    /// Addresses of deleted nodes or workloads, by name. If the name is recreated, it gets its old address
-    /// back, unless the range was exhausted in the meantime.
+    /// Addresses of deleted nodes or workloads, by name. If the name is recreated, it gets its old
+    /// address back, unless the range was exhausted in the meantime.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     left: OrdMap<String, Ipv4Addr>,
 }
@@ -48,7 +49,8 @@ impl AddressPool {
             return self.take_retained();
         }
 
-        let free = (self.next..=hosts).chain(1..self.next).find(|index| !self.taken.contains(index));
+        let free =
+            (self.next..=hosts).chain(1..self.next).find(|index| !self.taken.contains(index));
         let index = free?;
         self.taken.insert(index);
         self.next = if index == hosts { 1 } else { index + 1 };
@@ -60,14 +62,18 @@ impl AddressPool {
         self.left.remove(&name)
     }
 
-    /// Allocates an address for a node or workload, reusing the one that its name had before, if any.
+    /// Allocates an address for a node or workload, reusing the one that its name had before, if
+    /// any.
     pub(crate) fn allocate_for(&mut self, name: &str) -> Option<Ipv4Addr> {
         self.left.remove(name).or_else(|| self.allocate())
     }
 
-    /// Marks an address as allocated, because a node reports it in use. Returns false if the pool can't contain it.
+    /// Marks an address as allocated, because a node reports it in use. Returns false if the pool
+    /// can't contain it.
     pub(crate) fn claim(&mut self, ip: Ipv4Addr) -> bool {
-        let Some(index) = self.cidr.index(ip).filter(|index| *index != GATEWAY) else { return false };
+        let Some(index) = self.cidr.index(ip).filter(|index| *index != GATEWAY) else {
+            return false;
+        };
         // The addresses below it have probably been used too.
         if (self.next..self.cidr.hosts()).contains(&index) {
             self.next = index + 1;
@@ -97,8 +103,9 @@ impl AddressPool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     #[test]
     fn allocates_round_robin_without_duplicates() {

@@ -1,4 +1,5 @@
-//! The index from what workloads claim or use to those workloads, so that no command scans them all.
+//! The index from what workloads claim or use to those workloads, so that no command scans them
+//! all.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -78,7 +79,12 @@ impl State {
 
 impl ClaimIndex {
     /// Records that a workload was created, changed or removed.
-    pub(super) fn update(&mut self, name: &WorkloadName, old: Option<&Workload>, new: Option<&Workload>) {
+    pub(super) fn update(
+        &mut self,
+        name: &WorkloadName,
+        old: Option<&Workload>,
+        new: Option<&Workload>,
+    ) {
         let old = old.map(claims_of).unwrap_or_default();
         let new = new.map(claims_of).unwrap_or_default();
 
@@ -100,7 +106,9 @@ impl ClaimIndex {
 fn claims_of(Workload { name, spec, .. }: &Workload) -> BTreeSet<(Claim, Arc<str>)> {
     let mut own = vec![Claim::Namespace(name.namespace().into())];
     own.extend(spec.template.sources().map(|source| Claim::Secret(source.id.clone())));
-    own.extend(spec.template.ports().filter_map(|port| Some(Claim::Port(port.protocol, port.publish?))));
+    own.extend(
+        spec.template.ports().filter_map(|port| Some(Claim::Port(port.protocol, port.publish?))),
+    );
     own.extend(spec.ingress.iter().map(Claim::of_route));
     if spec.kind == WorkloadKind::Daemon {
         own.push(Claim::Daemon);

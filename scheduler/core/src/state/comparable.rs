@@ -1,15 +1,16 @@
-//! Strips human-readable text from the cluster state, so that the schedulers' copies can be compared.
+//! Strips human-readable text from the cluster state, so that the schedulers' copies can be
+//! compared.
 //!
-//! Schedulers running different releases may word the same message differently. That must not count as
-//! divergence, because no decision depends on the text.
+//! Schedulers running different releases may word the same message differently. That must not count
+//! as divergence, because no decision depends on the text.
 
 use std::sync::Arc;
 
 use super::{EventLog, StateTables, edit_all};
 
 impl StateTables {
-    /// Returns the cluster state without events, human-readable messages and cached replies, leaving only the
-    /// data that the scheduler's decisions depend on.
+    /// Returns the cluster state without events, human-readable messages and cached replies,
+    /// leaving only the data that the scheduler's decisions depend on.
     pub(crate) fn without_messages(self) -> StateTables {
         let mut tables = self;
         tables.events = EventLog::default();

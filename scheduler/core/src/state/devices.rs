@@ -1,10 +1,11 @@
 //! Gives out the device numbers of tasks' file systems, and finds the tasks that share one.
 
-use super::State;
 use dray_model::Task;
 use dray_model::devices::{DEVICE_NUMBERS, DeviceRange};
 use dray_model::ids::{NodeName, TaskId};
 use imbl::{OrdMap, OrdSet};
+
+use super::State;
 
 /// How many ranges a placement compares at most, which bounds its time in a large cluster.
 const CANDIDATES: u32 = 128;
@@ -47,13 +48,19 @@ impl DeviceIndex {
     }
 
     /// Finds a little-used range of `count` numbers that `is_free` accepts, searching from `start`.
-    fn least_used(&self, start: u32, count: u32, is_free: impl Fn(DeviceRange) -> bool) -> DeviceRange {
+    fn least_used(
+        &self,
+        start: u32,
+        count: u32,
+        is_free: impl Fn(DeviceRange) -> bool,
+    ) -> DeviceRange {
         let average = self.uses / DEVICE_NUMBERS as usize;
         let mut best = DeviceRange { first: start % DEVICE_NUMBERS, count };
         let mut fewest = usize::MAX;
 
         for step in 0..CANDIDATES {
-            let range = DeviceRange { first: start.wrapping_add(step * STRIDE) % DEVICE_NUMBERS, count };
+            let range =
+                DeviceRange { first: start.wrapping_add(step * STRIDE) % DEVICE_NUMBERS, count };
             let uses = self.holders(range).map(OrdSet::len).max().unwrap_or(0);
             if uses < fewest && is_free(range) {
                 best = range;
@@ -69,10 +76,11 @@ impl DeviceIndex {
 }
 
 impl State {
-    /// Chooses `count` device numbers for a task that is placed on `node`. The task keeps those that
-    /// it has if it can, because its checkpoints need them.
+    /// Chooses `count` device numbers for a task that is placed on `node`. The task keeps those
+    /// that it has if it can, because its checkpoints need them.
     pub(crate) fn choose_devices(&self, task: &Task, count: u32, node: &NodeName) -> DeviceRange {
-        let is_free = |range| self.device_clashes(&task.id, range).all(|(taken_on, _)| taken_on != node);
+        let is_free =
+            |range| self.device_clashes(&task.id, range).all(|(taken_on, _)| taken_on != node);
         if task.devices.count == count && is_free(task.devices) {
             return task.devices;
         }
@@ -89,7 +97,8 @@ impl State {
         task: &TaskId,
         range: DeviceRange,
     ) -> impl Iterator<Item = (&NodeName, &TaskId)> {
-        let others = self.usage.devices.holders(range).flatten().filter(move |other| *other != task);
+        let others =
+            self.usage.devices.holders(range).flatten().filter(move |other| *other != task);
 
         others.filter_map(|other| self.task(other)).flat_map(|other| {
             let migration = other.migration.and_then(|id| self.migration(id));

@@ -1,26 +1,28 @@
 //! The cluster's event log: what happened, and which user caused it.
 //!
-//! Noisy objects must not evict rare, important events. Repeated events are therefore deduplicated with a
-//! counter, and each object, namespace and kind has its own retention limit. Events caused by users count
-//! against separate limits from system events.
+//! Noisy objects must not evict rare, important events. Repeated events are therefore deduplicated
+//! with a counter, and each object, namespace and kind has its own retention limit. Events caused
+//! by users count against separate limits from system events.
+
+use std::sync::Arc;
 
 use dray_model::event::{Event, shorten};
 use dray_model::ids::{CheckpointName, MigrationId, NodeName, TaskId, WorkloadName};
 use dray_model::{VolumeId, namespace};
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// Number of events retained per object.
 const EVENTS_PER_OBJECT: usize = 100;
 /// Number of events retained per object kind, including events of deleted objects.
 const EVENTS_PER_KIND: usize = 10_000;
-/// Number of events retained per namespace other than `default`, so that none can push out all others.
+/// Number of events retained per namespace other than `default`, so that none can push out all
+/// others.
 const EVENTS_PER_NAMESPACE: usize = 2500;
-/// Deduplication window. A new event is merged only if two identical events are among this many of its
-/// object's latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. So when a sequence of
-/// events repeats, its first occurrence stays unmerged. A user's event is merged only into the object's very
-/// last event, to preserve the order of user actions.
+/// Deduplication window. A new event is merged only if two identical events are among this many of
+/// its object's latest events, and the later one is at most [`REPEAT_WITHIN_MS`] old. So when a
+/// sequence of events repeats, its first occurrence stays unmerged. A user's event is merged only
+/// into the object's very last event, to preserve the order of user actions.
 const REPEAT_WITHIN_EVENTS: usize = 10;
 const REPEAT_WITHIN_MS: u64 = 15 * 60 * 1000;
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -60,8 +62,8 @@ impl EventObject for String {
     const PREFIX: &str = "";
 }
 
-/// The cluster's recent events, each with its position (sequence number). An event that is merged with a
-/// repeat of itself gets a new position.
+/// The cluster's recent events, each with its position (sequence number). An event that is merged
+/// with a repeat of itself gets a new position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredEvents", into = "StoredEvents")]
 pub struct EventLog {
@@ -73,8 +75,8 @@ pub struct EventLog {
 /// Identifies a set of events that share a retention limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct RetentionBucket {
-    /// What the events that share this retention limit are about: an object such as `task/web-0`, a kind
-    /// such as `task`, or a namespace such as `.shop`.
+    /// What the events that share this retention limit are about: an object such as `task/web-0`, a
+    /// kind such as `task`, or a namespace such as `.shop`.
     name: Arc<str>,
     by_users: bool,
 }
@@ -128,22 +130,23 @@ impl EventLog {
     }
 
     fn repeated_by(&self, new: &Event, object: &RetentionBucket) -> Option<u64> {
-        let is_same =
-            |old: &Event| (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by);
+        let is_same = |old: &Event| {
+            (&old.reason, &old.message, &old.by) == (&new.reason, &new.message, &new.by)
+        };
         let last = self.buckets.get(object)?.iter().rev().take(REPEAT_WITHIN_EVENTS).copied();
         let mut same = last.filter(|position| self.get(*position).is_some_and(is_same));
         let later = same.next()?;
         let _earlier = same.next()?;
-        // Preserve the order of user actions. Port forwarding is exempt: it emits an event per connection,
-        // which would evict all others.
+        // Preserve the order of user actions. Port forwarding is exempt: it emits an event per
+        // connection, which would evict all others.
         if object.by_users && new.reason != "Forward" && self.last_of(&object.name) != Some(later) {
             return None;
         }
         (new.at_ms.saturating_sub(self.get(later)?.at_ms) <= REPEAT_WITHIN_MS).then_some(later)
     }
 
-    /// Returns the sequence number of the latest event about `object` (such as `task/web-0`), whether caused
-    /// by a user or by the system.
+    /// Returns the sequence number of the latest event about `object` (such as `task/web-0`),
+    /// whether caused by a user or by the system.
     fn last_of(&self, object: &str) -> Option<u64> {
         let last = |by_users| {
             self.buckets.get(&RetentionBucket { name: object.into(), by_users })?.get_max().copied()
@@ -186,7 +189,9 @@ fn buckets_of(event: &Event) -> Vec<(RetentionBucket, usize)> {
     let bucket = |name: &str| RetentionBucket { name: name.into(), by_users: !event.by.is_empty() };
 
     let mut buckets = vec![(bucket(&event.object), EVENTS_PER_OBJECT)];
-    if let Some(name) = namespace::of_object(&event.object).filter(|name| *name != namespace::DEFAULT) {
+    if let Some(name) =
+        namespace::of_object(&event.object).filter(|name| *name != namespace::DEFAULT)
+    {
         buckets.push((bucket(&format!(".{name}")), EVENTS_PER_NAMESPACE));
     }
     buckets.push((bucket(event.object.split('/').next().unwrap_or_default()), EVENTS_PER_KIND));
@@ -211,8 +216,9 @@ impl From<EventLog> for StoredEvents {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_model::event::EventLevel;
+
+    use super::*;
 
     fn event(object: &str, message: &str, at_ms: u64) -> Event {
         let object = object.into();
@@ -247,10 +253,15 @@ mod tests {
     fn user_events_keep_their_order() {
         let mut events = EventLog::default();
         let drain = ("ann", "drain");
-        for (by, message) in [drain, drain, drain, ("ann", "uncordon"), drain, ("", "drained"), drain] {
+        for (by, message) in
+            [drain, drain, drain, ("ann", "uncordon"), drain, ("", "drained"), drain]
+        {
             events.push(Event { by: by.into(), ..event("node/a", message, 1) });
         }
-        assert_eq!(events.iter().map(|event| event.repeats).collect::<Vec<_>>(), [0, 1, 0, 0, 0, 0]);
+        assert_eq!(
+            events.iter().map(|event| event.repeats).collect::<Vec<_>>(),
+            [0, 1, 0, 0, 0, 0]
+        );
     }
 
     #[test]
@@ -270,7 +281,8 @@ mod tests {
         assert_eq!(events.iter().count(), 2 + EVENTS_PER_KIND);
         assert!(events.get(lost).is_some() && events.get(exec).is_some());
         assert!(
-            serde_json::from_str::<EventLog>(&serde_json::to_string(&events).unwrap()).unwrap() == events
+            serde_json::from_str::<EventLog>(&serde_json::to_string(&events).unwrap()).unwrap()
+                == events
         );
     }
 }

@@ -9,7 +9,10 @@ const SAMPLE_NODES: usize = 64;
 
 impl State {
     /// Returns those faults of a node that can affect a task.
-    pub fn faults_of<'a>(&'a self, node: &'a Node) -> impl Iterator<Item = (&'a NodeProbe, &'a NodeFault)> {
+    pub fn faults_of<'a>(
+        &'a self,
+        node: &'a Node,
+    ) -> impl Iterator<Item = (&'a NodeProbe, &'a NodeFault)> {
         node.faults.iter().filter(|(probe, _)| self.is_relevant(probe))
     }
 
@@ -24,8 +27,9 @@ impl State {
     pub(crate) fn failing_percent(&self, probe: &NodeProbe) -> usize {
         let sample: Vec<&Node> =
             self.nodes().values().filter(|node| node.is_responsive()).take(SAMPLE_NODES).collect();
-        let fails =
-            |node: &&&Node| self.faults_of(node).any(|(other, _)| other.condition() == probe.condition());
+        let fails = |node: &&&Node| {
+            self.faults_of(node).any(|(other, _)| other.condition() == probe.condition())
+        };
 
         100 * sample.iter().filter(fails).count() / sample.len().max(1)
     }

@@ -1,7 +1,9 @@
-//! What each namespace takes of the schedulers' memory, of the cluster's addresses and of the nodes' disks.
+//! What each namespace takes of the schedulers' memory, of the cluster's addresses and of the
+//! nodes' disks.
 //!
-//! An object is measured when a command changes it. The results are part of the snapshot, so all schedulers agree on
-//! them. A workload counts with all that it can come to have by itself, so the planner needs no checks.
+//! An object is measured when a command changes it. The results are part of the snapshot, so all
+//! schedulers agree on them. A workload counts with all that it can come to have by itself, so the
+//! planner needs no checks.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +18,8 @@ use crate::outcome::Change;
 
 /// What a record takes besides its spec or its values.
 const RECORD_BYTES: u64 = 1024;
-/// The least that an image counts as. Every node's assignment considers every image, so their number needs a bound too.
+/// The least that an image counts as. Every node's assignment considers every image, so their
+/// number needs a bound too.
 const IMAGE_BYTES_MIN: u64 = 64 << 20;
 
 /// What an object or a namespace takes.
@@ -26,7 +29,8 @@ pub struct Footprint {
     pub bytes: u64,
     /// The objects that exist.
     objects: u64,
-    /// The objects that users have asked for. A workload's volumes and periodic checkpoints are created later.
+    /// The objects that users have asked for. A workload's volumes and periodic checkpoints are
+    /// created later.
     requested_objects: u64,
 }
 
@@ -44,21 +48,29 @@ impl Footprint {
         self.objects.max(self.requested_objects)
     }
 
-    /// The number of objects once those that were asked for since `before` exist. `None` if there are no new ones.
+    /// The number of objects once those that were asked for since `before` exist. `None` if there
+    /// are no new ones.
     pub(crate) fn objects_since(self, before: Footprint) -> Option<u64> {
         let added = self.requested_objects.saturating_sub(before.requested_objects);
-        (added > 0 || self.objects > before.objects).then(|| self.objects().max(before.objects + added))
+        (added > 0 || self.objects > before.objects)
+            .then(|| self.objects().max(before.objects + added))
     }
 
     fn of_record(content_bytes: u64) -> Footprint {
-        Footprint { tasks: 0, bytes: RECORD_BYTES + content_bytes, objects: 1, requested_objects: 1 }
+        Footprint {
+            tasks: 0,
+            bytes: RECORD_BYTES + content_bytes,
+            objects: 1,
+            requested_objects: 1,
+        }
     }
 
     fn replace(&mut self, old: Footprint, new: Footprint) {
         self.tasks = self.tasks + new.tasks - old.tasks;
         self.bytes = self.bytes + new.bytes - old.bytes;
         self.objects = self.objects + new.objects - old.objects;
-        self.requested_objects = self.requested_objects + new.requested_objects - old.requested_objects;
+        self.requested_objects =
+            self.requested_objects + new.requested_objects - old.requested_objects;
     }
 }
 
@@ -94,7 +106,8 @@ impl State {
         self.tables.footprints.cluster
     }
 
-    /// Returns the size of a namespace's checkpoint files, and of the images that its operators have pulled.
+    /// Returns the size of a namespace's checkpoint files, and of the images that its operators
+    /// have pulled.
     pub fn artifact_bytes(&self, name: &str) -> u64 {
         let checkpoints = self
             .checkpoints()
@@ -147,22 +160,27 @@ impl State {
                 Some(Footprint::of_record(stored_bytes(&self.objects().get(key)?.definition)))
             }
             Change::Checkpoint(name) => self.checkpoint(name).map(measure_checkpoint),
-            Change::Volume(id) => {
-                self.volume(id).map(|_| Footprint { requested_objects: 0, ..Footprint::of_record(0) })
+            Change::Volume(id) => self
+                .volume(id)
+                .map(|_| Footprint { requested_objects: 0, ..Footprint::of_record(0) }),
+            Change::Image(reference) => {
+                self.images().get(reference).map(|_| Footprint::of_record(0))
             }
-            Change::Image(reference) => self.images().get(reference).map(|_| Footprint::of_record(0)),
             Change::Task(_) | Change::Node(_) | Change::Migration(_) | Change::Event(_) => None,
         }
     }
 
     fn measure_workload(&self, workload: &Workload) -> Footprint {
         let Workload { name, labels, spec, .. } = workload;
-        let templates = self.tables.templates.get(name).into_iter().flat_map(|revisions| revisions.values());
+        let templates =
+            self.tables.templates.get(name).into_iter().flat_map(|revisions| revisions.values());
         let revision_bytes: Vec<u64> = templates.clone().map(stored_bytes).collect();
         // A rollback brings an earlier revision's volumes back.
-        let volumes = templates.map(|template| template.volumes().count()).max().unwrap_or(0) as u64;
+        let volumes =
+            templates.map(|template| template.volumes().count()).max().unwrap_or(0) as u64;
 
-        // The record of each checkpoint has a copy of the spec, and so does the assignment of each task.
+        // The record of each checkpoint has a copy of the spec, and so does the assignment of each
+        // task.
         let own_bytes = stored_bytes(labels) + stored_bytes(spec);
         let copy_bytes = RECORD_BYTES + revision_bytes.iter().copied().fold(own_bytes, u64::max);
         let tasks = self.counted_tasks(workload);

@@ -1,10 +1,12 @@
 //! The index from the ingress's hosts to the workloads that have routes for them.
 
-use super::State;
+use std::collections::BTreeSet;
+
 use dray_model::Workload;
 use dray_model::ids::WorkloadName;
 use imbl::OrdMap;
-use std::collections::BTreeSet;
+
+use super::State;
 
 /// A host that has ingress routes.
 #[derive(Debug, Clone, PartialEq, Eq)]

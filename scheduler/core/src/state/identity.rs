@@ -1,5 +1,8 @@
-//! Tracks which cluster a Raft log belongs to and which entries it has held, to detect a log that has lost
-//! entries.
+//! Tracks which cluster a Raft log belongs to and which entries it has held, to detect a log that
+//! has lost entries.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use dray_model::assignment::Assignment;
 use dray_model::node::NodeInfo;
@@ -7,11 +10,9 @@ use dray_model::volume::StoredVolume;
 use dray_model::{ClusterId, LogMismatch, LogPosition, NodeName, VolumeDir};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
-/// Number of Raft leader terms remembered for checking the log positions that nodes report. A position that
-/// is older than all of them is accepted without verification.
+/// Number of Raft leader terms remembered for checking the log positions that nodes report. A
+/// position that is older than all of them is accepted without verification.
 const LEADERSHIPS_KEPT: usize = 1_000;
 
 /// A cluster's ID and the history of its Raft log.
@@ -21,11 +22,11 @@ pub struct ClusterIdentity {
     generation: u64,
     /// Recent Raft leader terms, each with the last log index that it wrote, oldest first.
     leaderships: VecDeque<Leadership>,
-    /// The last Raft log index of the leader terms that have been dropped from the history. Log positions up
-    /// to it can't be verified.
+    /// The last Raft log index of the leader terms that have been dropped from the history. Log
+    /// positions up to it can't be verified.
     forgotten_index: u64,
-    /// The rank of the latest position of an earlier generation that a resume has dealt with. A node beyond it has
-    /// followed the former schedulers after it had reported.
+    /// The rank of the latest position of an earlier generation that a resume has dealt with. A
+    /// node beyond it has followed the former schedulers after it had reported.
     accounted_for: (u64, u64),
     hold: Option<ClusterHold>,
 }
@@ -37,8 +38,8 @@ struct Leadership {
     last_index: u64,
 }
 
-/// A safety hold, entered by a restore, or when nodes prove that the Raft log has lost entries. Until an operator
-/// resumes it, the cluster accepts no changes and agents receive no assignments.
+/// A safety hold, entered by a restore, or when nodes prove that the Raft log has lost entries.
+/// Until an operator resumes it, the cluster accepts no changes and agents receive no assignments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterHold {
     /// When the hold began, in Unix milliseconds.
@@ -74,13 +75,14 @@ impl ClusterIdentity {
         self.cluster
     }
 
-    /// Returns the Raft log's generation, which increases whenever an operator resumes the cluster after log
-    /// entries were lost. See [`LogPosition::generation`].
+    /// Returns the Raft log's generation, which increases whenever an operator resumes the cluster
+    /// after log entries were lost. See [`LogPosition::generation`].
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// Returns the safety hold, if changes to the cluster are blocked because the Raft log has lost entries.
+    /// Returns the safety hold, if changes to the cluster are blocked because the Raft log has lost
+    /// entries.
     pub fn hold(&self) -> Option<&ClusterHold> {
         self.hold.as_ref()
     }
@@ -93,14 +95,20 @@ impl ClusterIdentity {
     pub fn position(&self) -> Option<LogPosition> {
         let Leadership { id, last_index } = self.leaderships.back().copied().unwrap_or_default();
         let cluster = self.cluster?;
-        Some(LogPosition { cluster, generation: self.generation, leadership: id, index: last_index })
+        Some(LogPosition {
+            cluster,
+            generation: self.generation,
+            leadership: id,
+            index: last_index,
+        })
     }
 
-    /// Checks that this Raft log contains the position that a node has seen, or that an operator has accepted
-    /// the loss of those entries.
+    /// Checks that this Raft log contains the position that a node has seen, or that an operator
+    /// has accepted the loss of those entries.
     ///
     /// # Errors
-    /// The log doesn't match the node's position. The node must not be sent any state from this log.
+    /// The log doesn't match the node's position. The node must not be sent any state from this
+    /// log.
     pub fn check_contains(&self, seen: Option<&LogPosition>) -> Result<(), LogMismatch> {
         let Some(seen) = seen else { return Ok(()) };
         let position = self.position().ok_or(LogMismatch::EmptyScheduler { node: seen.cluster })?;
@@ -123,8 +131,8 @@ impl ClusterIdentity {
         }
     }
 
-    /// Blocks changes to the cluster because `node` has seen Raft log entries that are now lost. If the
-    /// cluster is already on hold, adds the node to those that reported it.
+    /// Blocks changes to the cluster because `node` has seen Raft log entries that are now lost. If
+    /// the cluster is already on hold, adds the node to those that reported it.
     pub(crate) fn put_on_hold(&mut self, node: NodeName, seen: LogPosition, now_ms: u64) {
         self.hold.get_or_insert_with(|| ClusterHold::new(now_ms)).nodes.insert(node, seen);
     }
@@ -138,13 +146,13 @@ impl ClusterIdentity {
         self.hold.as_mut()
     }
 
-    /// Lifts the hold that blocked changes after Raft log entries were lost, and raises the log's generation
-    /// number above any that a node has seen. With `ignore_missing`, a node that turns up later with newer entries
-    /// loses them; otherwise it starts another hold.
+    /// Lifts the hold that blocked changes after Raft log entries were lost, and raises the log's
+    /// generation number above any that a node has seen. With `ignore_missing`, a node that turns
+    /// up later with newer entries loses them; otherwise it starts another hold.
     pub(crate) fn resume(&mut self, ignore_missing: bool) {
         let seen = self.hold.take().into_iter().flat_map(|hold| hold.nodes.into_values());
-        // Reported positions are untrusted. A malicious node must not be able to exhaust the generation
-        // counter.
+        // Reported positions are untrusted. A malicious node must not be able to exhaust the
+        // generation counter.
         let plausible = seen.filter(|seen| seen.generation <= u64::from(u32::MAX));
         let latest = plausible.map(|seen| seen.rank()).fold(self.accounted_for, Ord::max);
         let last = self.generation.max(latest.0);
@@ -198,7 +206,11 @@ mod tests {
         let mut restored = extended(copy, 300, 12);
         let seen = lost.position().unwrap();
         restored.put_on_hold("node-1".parse().unwrap(), seen, 5);
-        restored.put_on_hold("liar".parse().unwrap(), LogPosition { generation: u64::MAX, ..seen }, 6);
+        restored.put_on_hold(
+            "liar".parse().unwrap(),
+            LogPosition { generation: u64::MAX, ..seen },
+            6,
+        );
         assert!(!contains(&restored, &lost));
         restored.resume(false);
         assert_eq!((restored.generation(), restored.hold()), (3, None));

@@ -1,47 +1,56 @@
 //! Resolves container image references, and tracks which images are still in use.
 
-use super::State;
-use dray_model::image::{self, Image};
-use dray_model::spec::Template;
 use std::collections::BTreeSet;
 
+use dray_model::image::{self, Image};
+use dray_model::spec::Template;
+
+use super::State;
+
 impl State {
-    /// Resolves a container image reference. A reference with a digest always resolves to the same content.
+    /// Resolves a container image reference. A reference with a digest always resolves to the same
+    /// content.
     pub fn image(&self, reference: &str) -> Option<&Image> {
         let named = self.images().get(image::name(reference));
         let Some((_, digest)) = reference.split_once('@') else { return named };
         named.filter(|image| image.digest == digest).or_else(|| self.images().get(reference))
     }
 
-    /// Returns the superseded container images (whose name now refers to other content) that a workload
-    /// revision or checkpoint still uses. A superseded image is deleted along with its last user.
+    /// Returns the superseded container images (whose name now refers to other content) that a
+    /// workload revision or checkpoint still uses. A superseded image is deleted along with its
+    /// last user.
     pub(crate) fn superseded_images_in_use(&self) -> BTreeSet<&str> {
         if !self.images().values().any(Image::is_superseded) {
             return BTreeSet::new();
         }
         let revisions = self.needed_templates().into_iter();
-        let checkpoints = self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec.template);
+        let checkpoints =
+            self.checkpoints().values().map(|checkpoint| &checkpoint.subject.spec.template);
         let used = revisions.chain(checkpoints).flat_map(Template::images);
         used.filter(|image| self.images().contains_key(*image)).collect()
     }
 
-    /// Returns the first workload or checkpoint that references a container image or was created from it.
+    /// Returns the first workload or checkpoint that references a container image or was created
+    /// from it.
     pub(crate) fn user_of(&self, image: &Image) -> Option<String> {
         let pinned = image.pinned();
-        let uses =
-            |template: &Template| template.images().any(|used| used == image.reference || used == pinned);
+        let uses = |template: &Template| {
+            template.images().any(|used| used == image.reference || used == pinned)
+        };
         let workload = self.workloads().values().find(|workload| {
             let revisions = self.tables.templates.get(&workload.name).into_iter().flatten();
-            let mut run =
-                revisions.filter(|(revision, _)| self.is_revision_in_use(&workload.name, **revision));
+            let mut run = revisions
+                .filter(|(revision, _)| self.is_revision_in_use(&workload.name, **revision));
             uses(&workload.spec.template) || run.any(|(_, template)| uses(template))
         });
         let checkpoint = || self.checkpoints().values().find(|c| uses(&c.subject.spec.template));
         let workload = workload.map(|workload| format!("workload/{}", workload.name));
-        workload.or_else(|| checkpoint().map(|checkpoint| format!("checkpoint/{}", checkpoint.name)))
+        workload
+            .or_else(|| checkpoint().map(|checkpoint| format!("checkpoint/{}", checkpoint.name)))
     }
 
-    /// Returns a copy of a task template with each known container image pinned to its current digest.
+    /// Returns a copy of a task template with each known container image pinned to its current
+    /// digest.
     pub(super) fn pinned(&self, template: &Template) -> Template {
         let mut template = template.clone();
         for container in &mut template.containers {

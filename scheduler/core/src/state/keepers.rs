@@ -1,17 +1,20 @@
-//! Index of the keepers of each container image and checkpoint: the nodes that store it for redundancy, so
-//! that it survives the loss of a node.
+//! Index of the keepers of each container image and checkpoint: the nodes that store it for
+//! redundancy, so that it survives the loss of a node.
 //!
-//! The index is derived from the cluster state and updated on every write. Keepers are chosen by rendezvous
-//! hashing: each node has a rank for each object, and the top-ranked nodes store it. Adding or removing a
-//! node therefore changes few assignments, and costs one comparison per object.
+//! The index is derived from the cluster state and updated on every write. Keepers are chosen by
+//! rendezvous hashing: each node has a rank for each object, and the top-ranked nodes store it.
+//! Adding or removing a node therefore changes few assignments, and costs one comparison per
+//! object.
 
-use super::StateTables;
-use crate::hash::digest;
+use std::collections::BTreeSet;
+
 use dray_model::ids::{CheckpointName, NodeName};
 use dray_model::image::Image;
 use dray_model::{Checkpoint, CheckpointPhase, Node};
 use imbl::OrdMap;
-use std::collections::BTreeSet;
+
+use super::StateTables;
+use crate::hash::digest;
 
 /// Number of nodes that store each container image, if the cluster has that many.
 pub const IMAGE_COPIES: usize = 3;
@@ -27,9 +30,12 @@ pub(super) struct KeeperIndex {
 
 impl KeeperIndex {
     pub(super) fn of(tables: &StateTables) -> KeeperIndex {
-        let images = tables.images.values().map(|i| (i.reference.clone(), image_keepers(&tables.nodes, i)));
-        let checkpoints =
-            tables.checkpoints.values().map(|c| (c.name.clone(), checkpoint_keepers(&tables.nodes, c)));
+        let images =
+            tables.images.values().map(|i| (i.reference.clone(), image_keepers(&tables.nodes, i)));
+        let checkpoints = tables
+            .checkpoints
+            .values()
+            .map(|c| (c.name.clone(), checkpoint_keepers(&tables.nodes, c)));
         KeeperIndex { images: images.collect(), checkpoints: checkpoints.collect() }
     }
 
@@ -41,16 +47,19 @@ impl KeeperIndex {
         self.checkpoints.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Recomputes which nodes store a container image for redundancy, after its record was written or
-    /// removed.
+    /// Recomputes which nodes store a container image for redundancy, after its record was written
+    /// or removed.
     pub(super) fn update_image(&mut self, tables: &StateTables, reference: &str) {
         match tables.images.get(reference) {
-            Some(image) => self.images.insert(reference.to_owned(), image_keepers(&tables.nodes, image)),
+            Some(image) => {
+                self.images.insert(reference.to_owned(), image_keepers(&tables.nodes, image))
+            }
             None => self.images.remove(reference),
         };
     }
 
-    /// Recomputes which nodes store a checkpoint for redundancy, after its record was written or removed.
+    /// Recomputes which nodes store a checkpoint for redundancy, after its record was written or
+    /// removed.
     pub(super) fn update_checkpoint(&mut self, tables: &StateTables, name: &CheckpointName) {
         match tables.checkpoints.get(name) {
             Some(checkpoint) => {
@@ -60,21 +69,29 @@ impl KeeperIndex {
         };
     }
 
-    /// Recomputes which nodes store each container image and checkpoint for redundancy, after a node became
-    /// ready, was lost or was removed. Returns the nodes whose set of images changed.
-    pub(super) fn update_node(&mut self, tables: &StateTables, name: &NodeName) -> BTreeSet<NodeName> {
+    /// Recomputes which nodes store each container image and checkpoint for redundancy, after a
+    /// node became ready, was lost or was removed. Returns the nodes whose set of images changed.
+    pub(super) fn update_node(
+        &mut self,
+        tables: &StateTables,
+        name: &NodeName,
+    ) -> BTreeSet<NodeName> {
         let ready = tables.nodes.get(name).is_some_and(Node::is_ready);
         let mut affected = BTreeSet::new();
         for (reference, before) in &self.images.clone() {
             let Some(image) = tables.images.get(reference) else { continue };
             let mut keepers = before.clone();
             match ready {
-                true => insert_ranked(&mut keepers, IMAGE_COPIES, name, |node| weight(&image.digest, node)),
+                true => insert_ranked(&mut keepers, IMAGE_COPIES, name, |node| {
+                    weight(&image.digest, node)
+                }),
                 false if keepers.contains(name) => keepers = image_keepers(&tables.nodes, image),
                 false => {}
             }
             let changed = before.iter().filter(|node| !keepers.contains(node));
-            affected.extend(changed.chain(keepers.iter().filter(|node| !before.contains(node))).cloned());
+            affected.extend(
+                changed.chain(keepers.iter().filter(|node| !before.contains(node))).cloned(),
+            );
             if keepers != *before {
                 self.images.insert(reference.clone(), keepers);
             }
@@ -84,9 +101,13 @@ impl KeeperIndex {
             let mut keepers = before.clone();
             match ready {
                 true if is_shared(checkpoint) => {
-                    insert_ranked(&mut keepers, CHECKPOINT_COPIES, name, |node| rank(checkpoint, node));
+                    insert_ranked(&mut keepers, CHECKPOINT_COPIES, name, |node| {
+                        rank(checkpoint, node)
+                    });
                 }
-                false if keepers.contains(name) => keepers = checkpoint_keepers(&tables.nodes, checkpoint),
+                false if keepers.contains(name) => {
+                    keepers = checkpoint_keepers(&tables.nodes, checkpoint)
+                }
                 true | false => {}
             }
             if keepers != *before {
@@ -131,8 +152,8 @@ fn image_keepers(nodes: &OrdMap<NodeName, Node>, image: &Image) -> Vec<NodeName>
     top_ranked(nodes, IMAGE_COPIES, |node| weight(&image.digest, node))
 }
 
-/// Returns a node's rank among the candidates for storing a copy of a checkpoint. The node that took the
-/// checkpoint ranks first.
+/// Returns a node's rank among the candidates for storing a copy of a checkpoint. The node that
+/// took the checkpoint ranks first.
 fn rank(checkpoint: &Checkpoint, node: &NodeName) -> (bool, u64) {
     (*node != checkpoint.node, weight(checkpoint.name.as_str(), node))
 }

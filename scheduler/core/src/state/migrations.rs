@@ -1,10 +1,11 @@
 //! Records of in-progress and recently finished migrations.
 
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
 use dray_model::Migration;
 use dray_model::ids::MigrationId;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Number of finished migrations retained.
 pub const FINISHED_MIGRATIONS_KEPT: usize = 200;
@@ -22,8 +23,8 @@ pub struct Migrations {
     pub(super) records: OrdMap<MigrationId, Migration>,
     /// Finished migrations, in order of completion.
     finished: VecDeque<MigrationId>,
-    /// Committed migrations whose source cleaned up before the target resumed the task. They finish when the
-    /// target resumes it.
+    /// Committed migrations whose source cleaned up before the target resumed the task. They finish
+    /// when the target resumes it.
     pub(super) cleaned: BTreeSet<MigrationId>,
     pub(super) totals: MigrationTotals,
 }
@@ -32,7 +33,8 @@ pub struct Migrations {
 pub const FREEZE_BUCKETS_MS: [u64; 12] =
     [25, 50, 75, 100, 150, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000];
 
-/// Statistics of all migrations that the cluster has finished. They are replicated, so they survive an election.
+/// Statistics of all migrations that the cluster has finished. They are replicated, so they survive
+/// an election.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationTotals {
     counts: [[u64; MigrationResult::ALL.len()]; MigrationTrigger::ALL.len()],
@@ -77,8 +79,14 @@ impl MigrationTrigger {
 }
 
 impl MigrationResult {
-    pub const ALL: [MigrationResult; 6] =
-        [Self::Succeeded, Self::Failed, Self::TimedOut, Self::NodeLost, Self::Infeasible, Self::Cancelled];
+    pub const ALL: [MigrationResult; 6] = [
+        Self::Succeeded,
+        Self::Failed,
+        Self::TimedOut,
+        Self::NodeLost,
+        Self::Infeasible,
+        Self::Cancelled,
+    ];
 }
 
 impl MigrationTotals {
@@ -108,9 +116,11 @@ impl Migrations {
 
     /// Removes a namespace's finished migrations, and returns their IDs.
     pub(super) fn forget(&mut self, namespace: &str) -> Vec<MigrationId> {
-        let is_inside =
-            |id: &MigrationId| self.records.get(id).is_some_and(|one| one.task.namespace() == namespace);
-        let (forgotten, kept): (Vec<_>, Vec<_>) = self.finished.iter().copied().partition(is_inside);
+        let is_inside = |id: &MigrationId| {
+            self.records.get(id).is_some_and(|one| one.task.namespace() == namespace)
+        };
+        let (forgotten, kept): (Vec<_>, Vec<_>) =
+            self.finished.iter().copied().partition(is_inside);
 
         self.finished = kept.into();
         for id in &forgotten {
@@ -119,8 +129,8 @@ impl Migrations {
         forgotten
     }
 
-    /// Stores a migration record. Returns the ID of the finished migration that was evicted as a result, if
-    /// any.
+    /// Stores a migration record. Returns the ID of the finished migration that was evicted as a
+    /// result, if any.
     pub(crate) fn put(&mut self, migration: Migration) -> Option<MigrationId> {
         let id = migration.id;
         let ended = migration.phase.is_final();
@@ -134,7 +144,8 @@ impl Migrations {
             return None;
         }
 
-        let namespace = |id| self.records.get(id).map(|migration: &Migration| migration.task.namespace());
+        let namespace =
+            |id| self.records.get(id).map(|migration: &Migration| migration.task.namespace());
         let namespaces: Vec<_> = self.finished.iter().map(namespace).collect();
         let forgotten = self.finished.remove(first_of_most_frequent(&namespaces)?)?;
         self.records.remove(&forgotten);
@@ -142,7 +153,8 @@ impl Migrations {
     }
 }
 
-/// Chooses the record to evict, so that a busy namespace doesn't push out the records of the others.
+/// Chooses the record to evict, so that a busy namespace doesn't push out the records of the
+/// others.
 fn first_of_most_frequent<T: Ord>(owners: &[T]) -> Option<usize> {
     let mut counts: BTreeMap<&T, usize> = BTreeMap::new();
     for owner in owners {

@@ -1,7 +1,5 @@
 //! The cluster's declarative objects, and what each namespace contains.
 
-use super::{Claim, State};
-use crate::outcome::Change;
 use dray_model::namespace::{self, NamespaceSpec};
 use dray_model::object::ip_pool::IpPoolSpec;
 use dray_model::object::user::{FIRST_ADMIN, ROOT, Role, UserSpec};
@@ -11,6 +9,9 @@ use dray_model::policy::NamespacePolicy;
 use dray_model::spec::{Labels, NetworkPolicy, WorkloadSpec};
 use dray_model::{Volume, Workload};
 use imbl::OrdMap;
+
+use super::{Claim, State};
+use crate::outcome::Change;
 
 /// Returns the objects of an empty cluster.
 pub(super) fn initial() -> OrdMap<String, StoredObject> {
@@ -24,8 +25,11 @@ pub(super) fn initial() -> OrdMap<String, StoredObject> {
         ),
         (FIRST_ADMIN, ObjectSpec::User(UserSpec::admin())),
     ];
-    let define =
-        |(name, spec): (&str, _)| ObjectDefinition { name: name.into(), labels: Labels::new(), spec };
+    let define = |(name, spec): (&str, _)| ObjectDefinition {
+        name: name.into(),
+        labels: Labels::new(),
+        spec,
+    };
     objects.map(define).into_iter().map(|one| (one.key(), StoredObject::new(one, 0))).collect()
 }
 
@@ -45,14 +49,17 @@ impl State {
 
     /// Returns the network policy of a workload in `namespace`.
     pub(crate) fn network_policy(&self, namespace: &str, spec: &WorkloadSpec) -> NetworkPolicy {
-        spec.network(self.is_namespace_isolated(namespace).then(|| Peer::Namespace(namespace.into())))
+        spec.network(
+            self.is_namespace_isolated(namespace).then(|| Peer::Namespace(namespace.into())),
+        )
     }
 
     fn is_namespace_isolated(&self, name: &str) -> bool {
         self.namespace_spec(name).is_some_and(|spec| spec.isolated)
     }
 
-    /// Whether policies bind the author of the current command. They do if that user no longer exists.
+    /// Whether policies bind the author of the current command. They do if that user no longer
+    /// exists.
     pub(crate) fn is_tenant_acting(&self) -> bool {
         let Some(name) = self.user().filter(|name| *name != ROOT) else { return false };
         let user = self.user_named(name).and_then(|user| user.definition.spec.as_user());
@@ -61,7 +68,8 @@ impl State {
 
     /// Whether a tenant may change the workloads of a namespace.
     pub fn has_tenant_operator(&self, namespace: &str) -> bool {
-        let mut users = self.objects().values().filter_map(|object| object.definition.spec.as_user());
+        let mut users =
+            self.objects().values().filter_map(|object| object.definition.spec.as_user());
         users.any(|user| user.is_tenant() && user.grants(Role::Operator, Some(namespace)))
     }
 
@@ -71,8 +79,10 @@ impl State {
 
     /// Returns the pools of floating IPs, with their names.
     pub fn ip_pools(&self) -> impl Iterator<Item = (&str, &IpPoolSpec)> {
-        let pools =
-            self.objects().range(key(ObjectSpec::IP_POOL, "")..).map(|(_, object)| &object.definition);
+        let pools = self
+            .objects()
+            .range(key(ObjectSpec::IP_POOL, "")..)
+            .map(|(_, object)| &object.definition);
         pools.map_while(|pool| Some((pool.name.as_str(), pool.spec.as_ip_pool()?)))
     }
 
@@ -83,12 +93,16 @@ impl State {
 
     /// Returns the volumes in a namespace.
     pub fn volumes_in<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a Volume> {
-        self.volumes().records().values().filter(move |volume| volume.id.task.namespace() == namespace)
+        self.volumes()
+            .records()
+            .values()
+            .filter(move |volume| volume.id.task.namespace() == namespace)
     }
 
     pub(crate) fn put_object(&mut self, object: StoredObject) {
         if let Some(spec) = object.definition.spec.as_namespace() {
-            self.affected.all |= spec.isolated != self.is_namespace_isolated(&object.definition.name);
+            self.affected.all |=
+                spec.isolated != self.is_namespace_isolated(&object.definition.name);
         }
 
         let key = object.definition.key();

@@ -1,15 +1,18 @@
-//! Index of the workloads that may need reconciliation. It is derived from the cluster state and updated on
-//! every write, so that the planner doesn't scan every task in the cluster.
+//! Index of the workloads that may need reconciliation. It is derived from the cluster state and
+//! updated on every write, so that the planner doesn't scan every task in the cluster.
 //!
-//! A workload is settled if it has its desired number of tasks, each runs the current revision on a ready
-//! node, and no rolling update is in progress. A job is settled if its run has finished and all its tasks
-//! have exited. The planner examines every other workload, even if it can't currently act on it.
+//! A workload is settled if it has its desired number of tasks, each runs the current revision on a
+//! ready node, and no rolling update is in progress. A job is settled if its run has finished and
+//! all its tasks have exited. The planner examines every other workload, even if it can't currently
+//! act on it.
 
-use super::StateTables;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::{Task, TaskPhase, Workload};
 use imbl::{OrdMap, OrdSet};
-use std::collections::{BTreeMap, BTreeSet};
+
+use super::StateTables;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ReconcileIndex {
@@ -54,7 +57,8 @@ impl ReconcileIndex {
         self.counts.get(name).map_or(0, |counts| counts.by_revision.values().sum())
     }
 
-    /// Removes a task from its workload's task counts, before the task's record is overwritten or removed.
+    /// Removes a task from its workload's task counts, before the task's record is overwritten or
+    /// removed.
     pub(super) fn drop_task(&mut self, tables: &StateTables, task: &Task) {
         let Some(counts) = self.counts.get_mut(&task.id.workload) else { return };
         counts.settled -= u32::from(is_settled(tables, task));
@@ -73,7 +77,8 @@ impl ReconcileIndex {
         self.update_settled(tables, &task.id.workload);
     }
 
-    /// Recounts a workload's tasks, after the workload was written or one of its nodes changed liveness.
+    /// Recounts a workload's tasks, after the workload was written or one of its nodes changed
+    /// liveness.
     pub(super) fn recount(&mut self, tables: &StateTables, name: &WorkloadName) {
         let mut counts = TaskCounts::default();
         for (_, task) in tables.tasks.range(TaskId::all_of(name)) {
@@ -110,7 +115,8 @@ impl ReconcileIndex {
         if tasks == 0 && self.counts.contains_key(name) {
             self.counts.remove(name);
         }
-        // Only a real change is written, because any write copies the tree nodes that a clone shares.
+        // Only a real change is written, because any write copies the tree nodes that a clone
+        // shares.
         match (settled, self.unsettled.contains(name)) {
             (true, true) => self.unsettled.remove(name),
             (false, false) => self.unsettled.insert(name.clone()),
@@ -119,10 +125,11 @@ impl ReconcileIndex {
     }
 }
 
-/// Whether a workload may need reconciliation just because time passes: a job run's deadline, a cron
-/// schedule, or a job's TTL.
+/// Whether a workload may need reconciliation just because time passes: a job run's deadline, a
+/// cron schedule, or a job's TTL.
 fn has_timer(workload: &Workload) -> bool {
-    let is_kept_for_ever = workload.spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none());
+    let is_kept_for_ever =
+        workload.spec.job.as_ref().is_none_or(|job| job.ttl_after_finished.is_none());
     workload.has_active_run() || workload.spec.cron.is_some() || !is_kept_for_ever
 }
 

@@ -1,5 +1,5 @@
-//! Request deduplication: caches the replies to recent requests, so that a retried request isn't applied
-//! twice.
+//! Request deduplication: caches the replies to recent requests, so that a retried request isn't
+//! applied twice.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use super::edit_all;
 use crate::outcome::Reply;
 use crate::refusal::Refusal;
 
-/// Number of replies cached, where each step of a transaction counts as one. At 100 writes per second, this covers
-/// more than a minute.
+/// Number of replies cached, where each step of a transaction counts as one. At 100 writes per
+/// second, this covers more than a minute.
 pub const REQUESTS_KEPT: u64 = 8192;
 /// Maximum size of the warnings in a cached reply. A retry doesn't get the rest.
 const WARNING_BYTES_KEPT: usize = 512;
 
-/// The replies to the most recent successful API requests. Rejected requests aren't cached: they changed nothing and
-/// are safe to retry.
+/// The replies to the most recent successful API requests. Rejected requests aren't cached: they
+/// changed nothing and are safe to retry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplyCache {
     replies: OrdMap<Arc<str>, Arc<CachedReply>>,
@@ -49,11 +49,13 @@ pub(crate) struct AppliedRequest<'a> {
 }
 
 impl ReplyCache {
-    /// Returns the reply if the same request has already succeeded, and refuses an ID that a different
-    /// request has used.
+    /// Returns the reply if the same request has already succeeded, and refuses an ID that a
+    /// different request has used.
     pub(crate) fn look_up(&self, id: &str, digest: u64) -> Result<Option<&Reply>, Refusal> {
         match self.replies.get(id) {
-            Some(known) if known.digest != digest => Err(Refusal::RequestIdReused { id: id.to_owned() }),
+            Some(known) if known.digest != digest => {
+                Err(Refusal::RequestIdReused { id: id.to_owned() })
+            }
             known => Ok(known.map(|known| &known.reply)),
         }
     }
@@ -82,13 +84,16 @@ impl ReplyCache {
         self.replies.insert(id, Arc::new(CachedReply { digest: request.digest, reply }));
     }
 
-    /// Removes the oldest reply of the user whose replies are most and oldest. So a busy user can't push out the
-    /// recent replies of the others, and those of an idle one don't stay forever.
+    /// Removes the oldest reply of the user whose replies are most and oldest. So a busy user can't
+    /// push out the recent replies of the others, and those of an idle one don't stay forever.
     fn evict(&mut self, index: u64) -> Option<()> {
-        let oldest =
-            self.users.iter().filter_map(|(user, own)| Some((user, own.ids.get_min()?.0, own.weight)));
-        let (user, first, _) =
-            oldest.max_by_key(|(_, first, weight)| index.saturating_sub(*first).saturating_mul(*weight))?;
+        let oldest = self
+            .users
+            .iter()
+            .filter_map(|(user, own)| Some((user, own.ids.get_min()?.0, own.weight)));
+        let (user, first, _) = oldest.max_by_key(|(_, first, weight)| {
+            index.saturating_sub(*first).saturating_mul(*weight)
+        })?;
         let user = user.clone();
 
         let own = self.users.get_mut(&user)?;
@@ -136,15 +141,24 @@ mod tests {
     #[test]
     fn busy_user_neither_grows_cache_nor_evicts_others() {
         let mut cache = ReplyCache::default();
-        cache.remember(AppliedRequest { id: "quiet/1", user: "quiet", index: 1, digest: 0 }, Reply::Done);
+        cache.remember(
+            AppliedRequest { id: "quiet/1", user: "quiet", index: 1, digest: 0 },
+            Reply::Done,
+        );
 
-        let step = Reply::Workload { change: WorkloadChange::Updated, warnings: vec!["w".repeat(500); 20] };
+        let step = Reply::Workload {
+            change: WorkloadChange::Updated,
+            warnings: vec!["w".repeat(500); 20],
+        };
         for index in 2..300 {
-            let request = AppliedRequest { id: &format!("busy/{index}"), user: "busy", index, digest: 0 };
+            let request =
+                AppliedRequest { id: &format!("busy/{index}"), user: "busy", index, digest: 0 };
             cache.remember(request, Reply::Transaction { replies: vec![step.clone(); 100] });
         }
 
-        assert!(cache.contains("quiet/1") && cache.contains("busy/299") && !cache.contains("busy/2"));
+        assert!(
+            cache.contains("quiet/1") && cache.contains("busy/299") && !cache.contains("busy/2")
+        );
         assert!(stored_bytes(&cache) < REQUESTS_KEPT * 1024);
     }
 }

@@ -1,24 +1,26 @@
-//! Index of the resources reserved on each node. It is derived from the cluster state and updated on every
-//! write, so that no decision has to sum over all tasks.
+//! Index of the resources reserved on each node. It is derived from the cluster state and updated
+//! on every write, so that no decision has to sum over all tasks.
 
-use super::StateTables;
-use super::devices::DeviceIndex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
 use dray_model::devices::DeviceRange;
 use dray_model::ids::{NodeName, TaskId, WorkloadName};
 use dray_model::placement::CountedResources;
 use dray_model::resources::{Quantities, ResourceAmounts};
 use dray_model::spec::{Container, Template};
 use dray_model::{Migration, Task, TaskPhase, Volume};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+
+use super::StateTables;
+use super::devices::DeviceIndex;
 
 /// The resources that tasks reserve on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reservation {
     /// Sum of the tasks' resource requests.
     pub amounts: ResourceAmounts,
-    /// The tasks' resource requests as used for node scoring: a task that requests no CPU or memory counts
-    /// with default values.
+    /// The tasks' resource requests as used for node scoring: a task that requests no CPU or memory
+    /// counts with default values.
     pub(crate) weight: ResourceAmounts,
 }
 
@@ -41,15 +43,22 @@ impl Reservation {
 
     #[must_use]
     pub(crate) fn plus(self, other: Reservation) -> Reservation {
-        Reservation { amounts: self.amounts.plus(other.amounts), weight: self.weight.plus(other.weight) }
+        Reservation {
+            amounts: self.amounts.plus(other.amounts),
+            weight: self.weight.plus(other.weight),
+        }
     }
 
     #[must_use]
     pub(crate) fn minus(self, other: Reservation) -> Reservation {
-        Reservation { amounts: self.amounts.minus(other.amounts), weight: self.weight.minus(other.weight) }
+        Reservation {
+            amounts: self.amounts.minus(other.amounts),
+            weight: self.weight.minus(other.weight),
+        }
     }
 
-    /// Returns the reserved fraction of a node's CPU or memory, whichever is higher, in thousandths.
+    /// Returns the reserved fraction of a node's CPU or memory, whichever is higher, in
+    /// thousandths.
     pub(crate) fn permille(self, capacity: ResourceAmounts) -> u64 {
         let share = |taken: u64, has: u64| taken.saturating_mul(1000).checked_div(has).unwrap_or(0);
         let cpu = share(self.weight.cpu_millis, capacity.cpu_millis);
@@ -60,15 +69,16 @@ impl Reservation {
 /// The resources reserved on one node, and the tasks that reserve them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NodeAllocation {
-    /// Resources reserved by the node's tasks that haven't stopped, and by incoming migrations that are
-    /// neither committed nor aborted yet.
+    /// Resources reserved by the node's tasks that haven't stopped, and by incoming migrations that
+    /// are neither committed nor aborted yet.
     pub reserved: Reservation,
     /// All tasks that the node owns, including stopped ones.
     pub tasks: BTreeSet<TaskId>,
-    /// Counted resources (like Kubernetes' extended resources) reserved by the node's tasks and incoming
-    /// migrations.
+    /// Counted resources (like Kubernetes' extended resources) reserved by the node's tasks and
+    /// incoming migrations.
     pub counted: CountedResources,
-    /// Number of tasks that reserve resources on the node, including those migrating to it, per workload.
+    /// Number of tasks that reserve resources on the node, including those migrating to it, per
+    /// workload.
     pub workloads: BTreeMap<WorkloadName, u64>,
 }
 
@@ -81,11 +91,12 @@ pub(crate) struct ResourceClaim<'a> {
 }
 
 impl<'a> ResourceClaim<'a> {
-    /// Returns the resources that a task reserves on its current node. Its volumes are accounted for
-    /// separately.
+    /// Returns the resources that a task reserves on its current node. Its volumes are accounted
+    /// for separately.
     pub(super) fn of(tables: &'a StateTables, task: &'a Task) -> ResourceClaim<'a> {
         static NOTHING: CountedResources = CountedResources::new();
-        let template = tables.templates.get(&task.id.workload).and_then(|all| all.get(&task.revision));
+        let template =
+            tables.templates.get(&task.id.workload).and_then(|all| all.get(&task.revision));
         ResourceClaim {
             workload: &task.id.workload,
             amounts: template.map(|template| effective_requests(template)).unwrap_or_default(),
@@ -111,7 +122,11 @@ impl NodeAllocation {
     }
 
     fn recount(&mut self, claim: ResourceClaim<'_>, change: fn(u64, u64) -> u64) {
-        fn recount<K: Ord + Clone>(counts: &mut BTreeMap<K, u64>, key: &K, change: impl Fn(u64) -> u64) {
+        fn recount<K: Ord + Clone>(
+            counts: &mut BTreeMap<K, u64>,
+            key: &K,
+            change: impl Fn(u64) -> u64,
+        ) {
             match change(counts.get(key).copied().unwrap_or(0)) {
                 0 => counts.remove(key),
                 count => counts.insert(key.clone(), count),
@@ -124,7 +139,10 @@ impl NodeAllocation {
     }
 }
 
-#[expect(clippy::disallowed_types, reason = "the map is never iterated, and placement looks up every node")]
+#[expect(
+    clippy::disallowed_types,
+    reason = "the map is never iterated, and placement looks up every node"
+)]
 type ByNode = imbl::HashMap<NodeName, Arc<NodeAllocation>>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -134,10 +152,12 @@ pub(super) struct AllocationIndex {
     empty: NodeAllocation,
 }
 
-/// Returns a template's effective requests: per resource, the sum over the containers that run together, or
-/// the largest init container's request if that is higher.
+/// Returns a template's effective requests: per resource, the sum over the containers that run
+/// together, or the largest init container's request if that is higher.
 pub(crate) fn effective_requests(template: &Template) -> ResourceAmounts {
-    let of = |init| template.containers.iter().filter(move |one| one.is_init == init).map(container_requests);
+    let of = |init| {
+        template.containers.iter().filter(move |one| one.is_init == init).map(container_requests)
+    };
     let together = of(false).fold(ResourceAmounts::default(), ResourceAmounts::plus);
     of(true).fold(together, |most, init| most.plus(init.minus(most)))
 }
@@ -188,7 +208,9 @@ impl AllocationIndex {
     }
 
     pub(super) fn drop_task(&mut self, tables: &StateTables, task: &Task) {
-        let Some(entry) = task.node.as_ref().and_then(|node| self.nodes.get_mut(node)) else { return };
+        let Some(entry) = task.node.as_ref().and_then(|node| self.nodes.get_mut(node)) else {
+            return;
+        };
         let entry = Arc::make_mut(entry);
         entry.tasks.remove(&task.id);
         if !has_stopped(task) {
@@ -215,8 +237,8 @@ impl AllocationIndex {
         }
     }
 
-    /// Reserves disk space on the nodes that hold a volume and its replicas, each at the volume's full
-    /// reserved size, regardless of actual usage.
+    /// Reserves disk space on the nodes that hold a volume and its replicas, each at the volume's
+    /// full reserved size, regardless of actual usage.
     pub(super) fn count_volume(&mut self, volume: &Volume) {
         for node in volume.reserving_nodes() {
             let entry = self.of_node_mut(node);
@@ -233,8 +255,8 @@ impl AllocationIndex {
         }
     }
 
-    /// Removes a node from the index of reserved resources if nothing is recorded for it, so that equivalent
-    /// cluster states compare equal.
+    /// Removes a node from the index of reserved resources if nothing is recorded for it, so that
+    /// equivalent cluster states compare equal.
     fn remove_if_empty(&mut self, node: Option<&NodeName>) {
         if let Some(node) = node
             && *self.of_node(node) == self.empty
@@ -249,8 +271,8 @@ pub(crate) fn disk(bytes: u64) -> ResourceAmounts {
     ResourceAmounts { disk_bytes: bytes, ..ResourceAmounts::default() }
 }
 
-/// Whether a task's node has reported that the task no longer runs. This frees the task's reserved resources,
-/// so the task can't run again until it is rescheduled, under a new fencing epoch.
+/// Whether a task's node has reported that the task no longer runs. This frees the task's reserved
+/// resources, so the task can't run again until it is rescheduled, under a new fencing epoch.
 pub(crate) fn has_stopped(task: &Task) -> bool {
     matches!(task.observed.phase, TaskPhase::Stopped | TaskPhase::Exited)
 }
@@ -258,5 +280,7 @@ pub(crate) fn has_stopped(task: &Task) -> bool {
 /// Returns the resources that a task needs on a migration target, including its volumes.
 pub(super) fn needs_of(tables: &StateTables, id: &TaskId) -> ResourceAmounts {
     let volumes = tables.carried_volumes(id).map(|volume| volume.reserved_bytes).sum();
-    ResourceClaim::on_target(tables, id).map(|claim| claim.amounts.plus(disk(volumes))).unwrap_or_default()
+    ResourceClaim::on_target(tables, id)
+        .map(|claim| claim.amounts.plus(disk(volumes)))
+        .unwrap_or_default()
 }

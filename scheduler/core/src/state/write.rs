@@ -1,14 +1,11 @@
-//! All mutations of the cluster state. Each one keeps the indexes consistent, records the change for
-//! watchers, and marks the affected nodes, whose assignments (what each must run and know) must be sent
-//! again.
+//! All mutations of the cluster state. Each one keeps the indexes consistent, records the change
+//! for watchers, and marks the affected nodes, whose assignments (what each must run and know) must
+//! be sent again.
 
-use super::events::EventObject;
-use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State, StateTables, hosts};
-use crate::membership::Members;
-use crate::outcome::{AffectedNodes, Change};
-use crate::trust::Trust;
-use crate::version::ClusterVersion;
-use crate::witness::WitnessSets;
+use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
 use dray_model::balancer::BalancerSettings;
 use dray_model::devices::DeviceRange;
 use dray_model::event::{Event, EventLevel};
@@ -17,12 +14,18 @@ use dray_model::image::Image;
 use dray_model::maintenance::Maintenance;
 use dray_model::spec::Template;
 use dray_model::{
-    Checkpoint, DesiredState, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId, Workload,
+    Checkpoint, DesiredState, Migration, Node, Task, TaskPhase, Volume, VolumeDir, VolumeId,
+    Workload,
 };
 use imbl::OrdMap;
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
-use std::sync::Arc;
+
+use super::events::EventObject;
+use super::{AddressPool, ClusterIdentity, EpochGrants, ReplyCache, State, StateTables, hosts};
+use crate::membership::Members;
+use crate::outcome::{AffectedNodes, Change};
+use crate::trust::Trust;
+use crate::version::ClusterVersion;
+use crate::witness::WitnessSets;
 
 impl State {
     /// Sets the user to whom subsequent events are attributed.
@@ -35,7 +38,8 @@ impl State {
         self.user.as_deref()
     }
 
-    /// Sets the workloads that the transaction in progress applies; see [`State::expects_workload`].
+    /// Sets the workloads that the transaction in progress applies; see
+    /// [`State::expects_workload`].
     pub(crate) fn set_upcoming(&mut self, workloads: BTreeSet<WorkloadName>) {
         self.upcoming = workloads;
     }
@@ -57,8 +61,8 @@ impl State {
         changes
     }
 
-    /// Returns the nodes whose assignments must be sent again, because of changes to the cluster state since
-    /// the last call.
+    /// Returns the nodes whose assignments must be sent again, because of changes to the cluster
+    /// state since the last call.
     pub(crate) fn take_affected(&mut self) -> AffectedNodes {
         std::mem::take(&mut self.affected)
     }
@@ -68,8 +72,8 @@ impl State {
         self.affected = AffectedNodes::all();
     }
 
-    /// Edits the set of witness nodes, which a node agent asks before it renews its own tasks' leases while
-    /// there is no Raft leader.
+    /// Edits the set of witness nodes, which a node agent asks before it renews its own tasks'
+    /// leases while there is no Raft leader.
     pub(crate) fn edit_witnesses(&mut self, edit: impl FnOnce(&mut WitnessSets)) {
         let before = self.witnesses().since();
         edit(&mut self.tables.witness_sets);
@@ -97,7 +101,8 @@ impl State {
         &mut self.tables.identity
     }
 
-    /// Ensures that all future fencing epochs, migration IDs and volume generations are above `floor`.
+    /// Ensures that all future fencing epochs, migration IDs and volume generations are above
+    /// `floor`.
     pub(crate) fn skip_ids_below(&mut self, floor: u64) {
         self.tables.grants.skip_below(floor);
         self.tables.migrations.count = self.tables.migrations.count.max(floor);
@@ -113,11 +118,15 @@ impl State {
         changes.extend(changed_keys(&old.workloads, &tables.workloads).map(Change::Workload));
         changes.extend(changed_keys(&old.tasks, &tables.tasks).map(Change::Task));
         changes.extend(changed_keys(&old.nodes, &tables.nodes).map(Change::Node));
-        changes
-            .extend(changed_keys(&old.migrations.records, &tables.migrations.records).map(Change::Migration));
+        changes.extend(
+            changed_keys(&old.migrations.records, &tables.migrations.records)
+                .map(Change::Migration),
+        );
         changes.extend(changed_keys(&old.images, &tables.images).map(Change::Image));
         changes.extend(changed_keys(&old.checkpoints, &tables.checkpoints).map(Change::Checkpoint));
-        changes.extend(changed_keys(&old.volumes.records, &tables.volumes.records).map(Change::Volume));
+        changes.extend(
+            changed_keys(&old.volumes.records, &tables.volumes.records).map(Change::Volume),
+        );
         changes.extend(changed_keys(&old.objects, &tables.objects).map(Change::Object));
         let user = self.user.take();
         let affected = AffectedNodes::all();
@@ -128,8 +137,8 @@ impl State {
         &mut self.tables.addresses
     }
 
-    /// Allocates a service IP, or returns `None` if the range is exhausted. A recreated workload gets its
-    /// previous IP, because clients cache it.
+    /// Allocates a service IP, or returns `None` if the range is exhausted. A recreated workload
+    /// gets its previous IP, because clients cache it.
     pub(crate) fn allocate_service_ip(&mut self, name: &WorkloadName) -> Option<Ipv4Addr> {
         self.tables.service_addresses.allocate_for(name.as_str())
     }
@@ -142,13 +151,17 @@ impl State {
         &mut self.tables.requests
     }
 
-    /// Creates or updates a workload. A new revision's template is pinned to the current image digests and
-    /// secret values.
+    /// Creates or updates a workload. A new revision's template is pinned to the current image
+    /// digests and secret values.
     pub(crate) fn put_workload(&mut self, mut workload: Workload) {
         let name = workload.name.clone();
         if self.template(&name, workload.revision).is_none() {
             let template = self.pinned(&self.with_secrets_pinned(&workload.spec.template));
-            self.tables.templates.entry(name.clone()).or_default().insert(workload.revision, template.into());
+            self.tables
+                .templates
+                .entry(name.clone())
+                .or_default()
+                .insert(workload.revision, template.into());
         }
         // A spec restored from a checkpoint contains pins, which apply only to the first revision.
         workload.spec.template = workload.spec.template.without_pins();
@@ -164,7 +177,8 @@ impl State {
         }
         if self.settings.get(&name) != Some(&settings) {
             self.settings.insert(name.clone(), settings);
-            let nodes: Vec<NodeName> = self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
+            let nodes: Vec<NodeName> =
+                self.tasks_of(&name).filter_map(|task| task.node.clone()).collect();
             self.affected.nodes.extend(nodes);
         }
         self.progress.recount(&self.tables, &name);
@@ -177,7 +191,8 @@ impl State {
 
     /// Gives a workload's tasks on ready nodes at least this lease.
     pub(crate) fn lengthen_leases(&mut self, name: &WorkloadName, lease_ms: u64) {
-        let reachable = self.tasks_of(name).filter(|task| self.node_of(task).is_some_and(Node::is_ready));
+        let reachable =
+            self.tasks_of(name).filter(|task| self.node_of(task).is_some_and(Node::is_ready));
         for task in reachable.cloned().collect::<Vec<_>>() {
             if self.tables.grants.lengthen(&task.id, lease_ms) {
                 self.affect_task(&task);
@@ -185,20 +200,33 @@ impl State {
         }
     }
 
-    /// Stores the template of a workload revision that repeats an earlier one, keeping the container image
-    /// digests that it is pinned to. Call this before writing the workload.
-    pub(crate) fn keep_template(&mut self, name: &WorkloadName, revision: u64, template: Arc<Template>) {
+    /// Stores the template of a workload revision that repeats an earlier one, keeping the
+    /// container image digests that it is pinned to. Call this before writing the workload.
+    pub(crate) fn keep_template(
+        &mut self,
+        name: &WorkloadName,
+        revision: u64,
+        template: Arc<Template>,
+    ) {
         self.tables.templates.entry(name.clone()).or_default().insert(revision, template);
     }
 
     /// Updates a revision's template in place, without restarting its tasks.
-    pub(crate) fn update_template_in_place(&mut self, name: &WorkloadName, revision: u64, to: &Template) {
-        let Some(adjusted) = self.template(name, revision).map(|present| present.updated_in_place(to)) else {
+    pub(crate) fn update_template_in_place(
+        &mut self,
+        name: &WorkloadName,
+        revision: u64,
+        to: &Template,
+    ) {
+        let Some(adjusted) =
+            self.template(name, revision).map(|present| present.updated_in_place(to))
+        else {
             return;
         };
         let tasks: Vec<Task> =
             self.tasks_of(name).filter(|task| task.revision == revision).cloned().collect();
-        let migrations = self.migrations().values().filter(|migration| migration.task.workload == *name);
+        let migrations =
+            self.migrations().values().filter(|migration| migration.task.workload == *name);
         let migrations: Vec<Migration> = migrations.cloned().collect();
         for task in tasks.iter() {
             self.usage.drop_task(&self.tables, task);
@@ -219,7 +247,8 @@ impl State {
     }
 
     pub(crate) fn remove_workload(&mut self, name: &WorkloadName) {
-        let removed = self.tables.workloads.remove(name).inspect(|old| hosts::remove(&mut self.hosts, old));
+        let removed =
+            self.tables.workloads.remove(name).inspect(|old| hosts::remove(&mut self.hosts, old));
         self.claims.update(name, removed.as_deref(), None);
         if let Some(ip) = removed.and_then(|workload| workload.service_ip) {
             self.tables.service_addresses.retain_for(name.as_str(), ip);
@@ -237,9 +266,11 @@ impl State {
         let is_known = |revision: u64| {
             workload.is_some_and(|w| w.revision == revision || w.revisions.contains_key(&revision))
         };
-        let is_needed = |revision: &u64| is_known(*revision) || self.progress.has_revision(name, *revision);
+        let is_needed =
+            |revision: &u64| is_known(*revision) || self.progress.has_revision(name, *revision);
 
-        // Only a real change is written, because any write copies the tree nodes that a clone shares.
+        // Only a real change is written, because any write copies the tree nodes that a clone
+        // shares.
         if self.tables.templates.get(name).is_some_and(|templates| !templates.keys().all(is_needed))
             && let Some(templates) = self.tables.templates.get_mut(name)
         {
@@ -256,10 +287,13 @@ impl State {
             DesiredState::Stop => task.stop_index,
             DesiredState::Run => 0,
         };
-        let turned_ms =
-            old.as_ref().filter(|old| !is_transition(old, &task)).map(|old| old.observed.last_transition_ms);
+        let turned_ms = old
+            .as_ref()
+            .filter(|old| !is_transition(old, &task))
+            .map(|old| old.observed.last_transition_ms);
         task.observed.last_transition_ms = turned_ms.unwrap_or(self.tables.clock_ms);
-        let same = old.as_ref().is_some_and(|old| assignment_fields(old) == assignment_fields(&task));
+        let same =
+            old.as_ref().is_some_and(|old| assignment_fields(old) == assignment_fields(&task));
         if let Some(old) = &old {
             self.usage.drop_task(&self.tables, old);
             self.progress.drop_task(&self.tables, old);
@@ -371,8 +405,8 @@ impl State {
         self.changes.push(Change::Node(node.name.clone()));
     }
 
-    /// Updates the cluster state's indexes after a node's liveness changed or it was removed. Other nodes may
-    /// have to take over storing its container images and checkpoints.
+    /// Updates the cluster state's indexes after a node's liveness changed or it was removed. Other
+    /// nodes may have to take over storing its container images and checkpoints.
     fn reindex_node(&mut self, name: &NodeName) {
         self.progress.recount_all(&self.tables, &self.usage.of_node(name).tasks);
         let affected = self.keepers.update_node(&self.tables, name);
@@ -380,8 +414,8 @@ impl State {
         self.affected.checkpoints = true;
     }
 
-    /// Starts a new session for a node's agent when it registers. The session ID is the current Raft log
-    /// index.
+    /// Starts a new session for a node's agent when it registers. The session ID is the current
+    /// Raft log index.
     pub(crate) fn start_session(&mut self, name: &NodeName) -> u64 {
         let session = self.tables.applied;
         self.tables.sessions.insert(name.clone(), session);
@@ -406,15 +440,17 @@ impl State {
         let forgotten = self.tables.migrations.put(migration);
         self.changes.extend(forgotten.map(Change::Migration));
         // A migration group is frozen together, so the nodes of every member need this update.
-        self.affect_migration_nodes(|other| other.id == id || (group.is_some() && other.group == group));
+        self.affect_migration_nodes(|other| {
+            other.id == id || (group.is_some() && other.group == group)
+        });
     }
 
     pub(crate) fn mark_cleaned(&mut self, id: MigrationId) {
         self.tables.migrations.cleaned.insert(id);
     }
 
-    /// Creates or updates a container image's record. Task templates that refer to the image without a digest
-    /// are pinned to its digest.
+    /// Creates or updates a container image's record. Task templates that refer to the image
+    /// without a digest are pinned to its digest.
     pub(crate) fn put_image(&mut self, image: Image) {
         for (name, revisions) in &self.tables.templates.clone() {
             let uses = |template: &Template| template.images().any(|used| used == image.reference);
@@ -434,11 +470,12 @@ impl State {
         self.changes.push(Change::Image(reference));
     }
 
-    /// Records whether a node holds a container image. Only that node's assignment is sent again, unless no
-    /// node holds the image anymore, in which case the image is removed.
+    /// Records whether a node holds a container image. Only that node's assignment is sent again,
+    /// unless no node holds the image anymore, in which case the image is removed.
     pub(crate) fn set_holder(&mut self, reference: &str, node: &NodeName, has: bool) {
         let Some(image) = self.tables.images.get_mut(reference) else { return };
-        let changed = if has { image.holders.insert(node.clone()) } else { image.holders.remove(node) };
+        let changed =
+            if has { image.holders.insert(node.clone()) } else { image.holders.remove(node) };
         if image.holders.is_empty() {
             // No node could fetch the image anymore.
             self.remove_image(reference);
@@ -463,7 +500,8 @@ impl State {
         self.tables.volumes.records.insert(volume.id.clone(), volume);
     }
 
-    /// Removes a volume's record. Its node keeps the data until it is told to discard the directory.
+    /// Removes a volume's record. Its node keeps the data until it is told to discard the
+    /// directory.
     pub(crate) fn remove_volume(&mut self, id: &VolumeId) {
         self.uncount_volume(id);
         if let Some(volume) = self.tables.volumes.records.remove(id) {
@@ -480,7 +518,8 @@ impl State {
         }
     }
 
-    /// Instructs a node to remove a volume directory. Does nothing if the node has left the cluster.
+    /// Instructs a node to remove a volume directory. Does nothing if the node has left the
+    /// cluster.
     pub(crate) fn discard_volume(&mut self, node: &NodeName, dir: VolumeDir) {
         if self.node(node).is_some() {
             self.tables.volumes.discarded.entry(node.clone()).or_default().insert(dir);
@@ -503,23 +542,24 @@ impl State {
         self.tables.volumes.discarded.remove(node);
     }
 
-    /// Marks the nodes that hold a workload's volumes as needing a new assignment, because the assignment
-    /// includes the replication interval.
+    /// Marks the nodes that hold a workload's volumes as needing a new assignment, because the
+    /// assignment includes the replication interval.
     fn affect_volume_nodes(&mut self, workload: &WorkloadName) {
         let theirs = self.tables.volumes.of_workload(workload);
         self.affected.nodes.extend(theirs.map(|volume| volume.node.clone()));
     }
 
-    /// Marks the nodes that replicate volumes to node `name` as needing a new assignment, because the
-    /// assignment includes that node's address.
+    /// Marks the nodes that replicate volumes to node `name` as needing a new assignment, because
+    /// the assignment includes that node's address.
     fn affect_replication_sources(&mut self, name: &NodeName) {
         let volumes = self.tables.volumes.records().values();
-        let copied = volumes.filter(|volume| volume.replica.as_ref().is_some_and(|copy| copy.node == *name));
+        let copied =
+            volumes.filter(|volume| volume.replica.as_ref().is_some_and(|copy| copy.node == *name));
         self.affected.nodes.extend(copied.map(|volume| volume.node.clone()));
     }
 
-    /// Marks as needing a new assignment: a volume's node, its replica's node, and the nodes that its task is
-    /// migrating between.
+    /// Marks as needing a new assignment: a volume's node, its replica's node, and the nodes that
+    /// its task is migrating between.
     fn affect_volume(&mut self, volume: &Volume) {
         self.affected.nodes.insert(volume.node.clone());
         self.affected.nodes.extend(volume.replicas().map(|copy| copy.node.clone()));
@@ -547,30 +587,37 @@ impl State {
         self.changes.push(Change::Checkpoint(name));
     }
 
-    /// Marks a task's node, and the nodes that the task is migrating between, as needing a new assignment
-    /// from the leader.
+    /// Marks a task's node, and the nodes that the task is migrating between, as needing a new
+    /// assignment from the leader.
     pub(super) fn affect_task(&mut self, task: &Task) {
         self.affected.nodes.extend(task.node.clone());
-        // The node that replicates the slot's volumes must learn when they become idle. After a failover, it isn't the task's node.
-        let replicated = self.tables.volumes.of_slot(&task.id).filter(|volume| volume.replica.is_some());
+        // The node that replicates the slot's volumes must learn when they become idle. After a
+        // failover, it isn't the task's node.
+        let replicated =
+            self.tables.volumes.of_slot(&task.id).filter(|volume| volume.replica.is_some());
         self.affected.nodes.extend(replicated.map(|volume| volume.node.clone()));
         self.affected.checkpoints |= task.restore.is_some();
         self.affect_migration_nodes(|migration| migration.task == task.id);
     }
 
-    /// Marks a node, and its peers in unfinished migrations, as needing a new assignment from the leader.
+    /// Marks a node, and its peers in unfinished migrations, as needing a new assignment from the
+    /// leader.
     fn affect_node(&mut self, name: &NodeName) {
         self.affected.nodes.insert(name.clone());
-        self.affect_migration_nodes(|migration| migration.source == *name || migration.target == *name);
+        self.affect_migration_nodes(|migration| {
+            migration.source == *name || migration.target == *name
+        });
     }
 
     fn affect_migration_nodes(&mut self, selects: impl Fn(&Migration) -> bool) {
-        let open = self.tables.migrations.records.values().filter(|m| !m.phase.is_final() && selects(m));
+        let open =
+            self.tables.migrations.records.values().filter(|m| !m.phase.is_final() && selects(m));
         self.affected.nodes.extend(open.flat_map(|m| [m.source.clone(), m.target.clone()]));
     }
 
-    /// Marks the nodes that store superseded container images (whose name now refers to other content) as
-    /// needing a new assignment, so that they drop an image once it is unused. Such images are rare.
+    /// Marks the nodes that store superseded container images (whose name now refers to other
+    /// content) as needing a new assignment, so that they drop an image once it is unused. Such
+    /// images are rare.
     fn affect_superseded_image_holders(&mut self) {
         for image in self.tables.images.values().filter(|image| image.is_superseded()) {
             let keepers = self.keepers.of_image(&image.reference);
@@ -586,16 +633,32 @@ impl State {
     }
 
     /// Records a user-visible event about something that went as expected.
-    pub(crate) fn info(&mut self, object: &impl EventObject, reason: &str, message: impl Into<String>) {
+    pub(crate) fn info(
+        &mut self,
+        object: &impl EventObject,
+        reason: &str,
+        message: impl Into<String>,
+    ) {
         self.event(EventLevel::Info, object, reason, message.into());
     }
 
     /// Records a user-visible event about something that may need attention.
-    pub(crate) fn warn(&mut self, object: &impl EventObject, reason: &str, message: impl Into<String>) {
+    pub(crate) fn warn(
+        &mut self,
+        object: &impl EventObject,
+        reason: &str,
+        message: impl Into<String>,
+    ) {
         self.event(EventLevel::Warning, object, reason, message.into());
     }
 
-    fn event<O: EventObject>(&mut self, level: EventLevel, object: &O, reason: &str, message: String) {
+    fn event<O: EventObject>(
+        &mut self,
+        level: EventLevel,
+        object: &O,
+        reason: &str,
+        message: String,
+    ) {
         let position = self.tables.events.push(Event {
             index: self.tables.applied,
             at_ms: self.tables.clock_ms,
@@ -618,8 +681,9 @@ fn changed_keys<'a, K: Ord + Clone, V: PartialEq>(
     old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).cloned()
 }
 
-/// Whether a task update is a status transition: the task became ready or unready, restarted, or failed to
-/// start for the first time. The failure message persists while the node retries, so retries don't count.
+/// Whether a task update is a status transition: the task became ready or unready, restarted, or
+/// failed to start for the first time. The failure message persists while the node retries, so
+/// retries don't count.
 fn is_transition(old: &Task, new: &Task) -> bool {
     let is_ready = new.observed.is_ready();
     let fails = |task: &Task| task.observed.phase == TaskPhase::Failed;
@@ -630,8 +694,8 @@ fn is_transition(old: &Task, new: &Task) -> bool {
         || (is_another && !is_ready)
 }
 
-/// Returns the fields of a task that affect the assignments sent to nodes, to detect whether these must be
-/// sent again.
+/// Returns the fields of a task that affect the assignments sent to nodes, to detect whether these
+/// must be sent again.
 fn assignment_fields(task: &Task) -> impl PartialEq + use<'_> {
     (
         &task.node,

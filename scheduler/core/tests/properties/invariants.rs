@@ -1,14 +1,17 @@
 //! Invariants that must hold after every command.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::assignment::Assignment;
 use dray_model::ids::{CheckpointName, NodeName, TaskId};
 use dray_model::migration::FreezeTrigger;
-use dray_model::{CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase};
+use dray_model::{
+    CheckpointPhase, DesiredState, Liveness, Migration, MigrationPhase, Task, TaskPhase,
+};
 use dray_scheduler_core::assignment::CheckpointAssignments;
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::{AffectedNodes, Lane, State, assignment};
 use proptest::prelude::*;
-use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks all invariants across one log entry.
 pub(crate) fn check_all(before: &State, after: &State) -> Result<(), TestCaseError> {
@@ -43,18 +46,23 @@ pub(crate) fn only_affected_assignments_change(
     let with_changed_checkpoints: BTreeSet<&NodeName> =
         if concerned.checkpoints { new.changed_since(&old).collect() } else { BTreeSet::new() };
     let others = after.nodes().keys().filter(|name| before.node(name).is_some());
-    for node in
-        others.filter(|name| !concerned.nodes.contains(name) && !with_changed_checkpoints.contains(name))
+    for node in others
+        .filter(|name| !concerned.nodes.contains(name) && !with_changed_checkpoints.contains(name))
     {
         let was = without_holders(before, node);
         let is = without_holders(after, node);
-        prop_assert_eq!(was, is, "the assignment of {} changed, but the node isn't marked as affected", node);
+        prop_assert_eq!(
+            was,
+            is,
+            "the assignment of {} changed, but the node isn't marked as affected",
+            node
+        );
     }
     Ok(())
 }
 
-/// Returns a node's assignment without image holders, which are sent only along with other changes or on
-/// request.
+/// Returns a node's assignment without image holders, which are sent only along with other changes
+/// or on request.
 fn without_holders(state: &State, node: &NodeName) -> Assignment {
     let mut assignment = Assignment { generation: 0, ..assignment(state, node) };
     let migrating = assignment.migrations.values_mut().map(|migration| &mut migration.task);
@@ -78,7 +86,11 @@ fn states_only_advance(before: &State, after: &State) -> Result<(), TestCaseErro
         let Some(old) = before.task(id) else { continue };
         let same = old.epoch == new.epoch && old.created_ms == new.created_ms;
         let revived = old.desired == DesiredState::Stop && new.desired == DesiredState::Run;
-        prop_assert!(!(same && revived), "{} was stopped and set to run again in the same epoch", id);
+        prop_assert!(
+            !(same && revived),
+            "{} was stopped and set to run again in the same epoch",
+            id
+        );
         let ended = old.observed.phase == TaskPhase::Stopped;
         prop_assert!(
             !(same && ended && new.observed.phase != TaskPhase::Stopped),
@@ -95,7 +107,11 @@ fn owners_and_ips_are_unique(state: &State) -> Result<(), TestCaseError> {
     let tasks = state.tasks().values().map(|task| task.ip);
     for ip in tasks.chain(state.nodes().values().map(|node| node.overlay_ip)) {
         prop_assert!(seen.insert(ip), "{} is allocated twice", ip);
-        prop_assert!(state.cidr().index(ip).is_some_and(|index| index > 1), "{} is not a host address", ip);
+        prop_assert!(
+            state.cidr().index(ip).is_some_and(|index| index > 1),
+            "{} is not a host address",
+            ip
+        );
     }
     for name in state.nodes().keys() {
         for task in state.tasks_on(name) {
@@ -115,7 +131,8 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
         return Ok(());
     }
     for node in after.nodes().values() {
-        // Compare each resource separately: a node without free memory can still hold a volume replica.
+        // Compare each resource separately: a node without free memory can still hold a volume
+        // replica.
         let excess = |state: &State| state.used(&node.name).minus(node.info.allocatable());
         prop_assert!(
             excess(after).fits(excess(before)),
@@ -131,17 +148,21 @@ fn capacity_holds(before: &State, after: &State) -> Result<(), TestCaseError> {
 fn finished_tasks_never_restart(before: &State, after: &State) -> Result<(), TestCaseError> {
     for (id, old) in before.tasks().iter().filter(|(_, task)| before.is_done(task)) {
         let same = |new: &&Task| (new.created_ms, new.revision) == (old.created_ms, old.revision);
-        let Some(new) = after.task(id).filter(same).filter(|new| new.restore.is_none()) else { continue };
+        let Some(new) = after.task(id).filter(same).filter(|new| new.restore.is_none()) else {
+            continue;
+        };
         prop_assert!(new.epoch == old.epoch, "{} had finished but was restarted", id);
     }
     Ok(())
 }
 
-/// A task that may run has its volumes on its node, and no node is told to remove an existing volume.
+/// A task that may run has its volumes on its node, and no node is told to remove an existing
+/// volume.
 fn volumes_are_with_their_tasks(state: &State) -> Result<(), TestCaseError> {
     for task in state.tasks().values().filter(|task| !state.is_vacant(task)) {
         let template = state.template(&task.id.workload, task.revision);
-        for volume in state.volumes().of_slot(&task.id).filter(|_| template.is_some_and(|t| t.has_volumes()))
+        for volume in
+            state.volumes().of_slot(&task.id).filter(|_| template.is_some_and(|t| t.has_volumes()))
         {
             prop_assert_eq!(
                 Some(&volume.node),
@@ -226,7 +247,8 @@ fn groups_are_atomic(state: &State) -> Result<(), TestCaseError> {
 
 /// A migration is committed only after every migration in its group has been restored.
 fn commit_requires_restore(before: &State, after: &State) -> Result<(), TestCaseError> {
-    let restored = |m: &Migration| m.history.iter().any(|time| time.phase == MigrationPhase::Restored);
+    let restored =
+        |m: &Migration| m.history.iter().any(|time| time.phase == MigrationPhase::Restored);
     for new in after.migrations().values().filter(|m| !m.is_undecided()) {
         let was_open = before.migration(new.id).is_some_and(Migration::is_undecided);
         if was_open && new.phase != MigrationPhase::Aborted {
@@ -256,8 +278,8 @@ fn migration_limits_hold(state: &State) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// Queued migrations aren't sent to any node. A group member may be frozen only once all members have
-/// converged or been forced.
+/// Queued migrations aren't sent to any node. A group member may be frozen only once all members
+/// have converged or been forced.
 fn groups_freeze_together(state: &State) -> Result<(), TestCaseError> {
     for name in state.nodes().keys() {
         for (id, part) in assignment(state, name).migrations {
@@ -268,10 +290,15 @@ fn groups_freeze_together(state: &State) -> Result<(), TestCaseError> {
                 id
             );
             let Some(group) = migration.group else {
-                prop_assert!(part.freeze != FreezeTrigger::Wait, "{} waits to freeze but has no group", id);
+                prop_assert!(
+                    part.freeze != FreezeTrigger::Wait,
+                    "{} waits to freeze but has no group",
+                    id
+                );
                 continue;
             };
-            let ready = state.group(group).all(|m| m.phase >= MigrationPhase::Converged || m.forced);
+            let ready =
+                state.group(group).all(|m| m.phase >= MigrationPhase::Converged || m.forced);
             prop_assert_eq!(
                 part.freeze == FreezeTrigger::Now,
                 ready,
@@ -308,7 +335,8 @@ fn checkpoints_need_running_task(state: &State) -> Result<(), TestCaseError> {
                 && task.migration.is_none()
         });
         prop_assert!(runs, "{} is in progress but its task doesn't run on that node", name);
-        let ready = state.node(&checkpoint.node).is_some_and(|node| node.liveness == Liveness::Ready);
+        let ready =
+            state.node(&checkpoint.node).is_some_and(|node| node.liveness == Liveness::Ready);
         prop_assert!(ready, "{} is in progress on a lost node", name);
         let assigned = assignment(state, &checkpoint.node).checkpoints.contains_key(name);
         prop_assert!(assigned, "no node is assigned to take {}", name);
@@ -322,11 +350,13 @@ fn checkpoints_need_running_task(state: &State) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// A task keeps the image that it was started with, even if the image's tag changes, and that image isn't
-/// deleted.
+/// A task keeps the image that it was started with, even if the image's tag changes, and that image
+/// isn't deleted.
 fn task_images_stay_pinned(before: &State, after: &State) -> Result<(), TestCaseError> {
     let image = |state: &State, task: &Task| {
-        state.template(&task.id.workload, task.revision).map(|template| template.container().image.clone())
+        state
+            .template(&task.id.workload, task.revision)
+            .map(|template| template.container().image.clone())
     };
     for (id, task) in after.tasks() {
         let same = |old: &&Task| (old.revision, old.created_ms) == (task.revision, task.created_ms);
@@ -341,13 +371,17 @@ fn task_images_stay_pinned(before: &State, after: &State) -> Result<(), TestCase
         prop_assert!(then == now, "the image of {} changed from {} to {}", id, then, now);
         // A deleted node may have been the image's only holder.
         let kept = after.image(&now).is_some() || before.image(&then).is_none();
-        prop_assert!(kept || after.nodes().len() < before.nodes().len(), "the image of {} is gone", id);
+        prop_assert!(
+            kept || after.nodes().len() < before.nodes().len(),
+            "the image of {} is gone",
+            id
+        );
     }
     Ok(())
 }
 
-/// Every checkpoint that isn't deleted has its whole base chain, and no node is told to drop a checkpoint's
-/// last file.
+/// Every checkpoint that isn't deleted has its whole base chain, and no node is told to drop a
+/// checkpoint's last file.
 fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), TestCaseError> {
     let mut needed: BTreeSet<&CheckpointName> = BTreeSet::new();
     for checkpoint in state.checkpoints().values().filter(|c| !c.deleted) {
@@ -358,7 +392,12 @@ fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), 
                 Some(base) => {
                     let found = state.checkpoint(base);
                     let forgotten = one.phase == CheckpointPhase::Failed;
-                    prop_assert!(found.is_some() || forgotten, "{} lacks its base {}", one.name, base);
+                    prop_assert!(
+                        found.is_some() || forgotten,
+                        "{} lacks its base {}",
+                        one.name,
+                        base
+                    );
                     found.filter(|_| !forgotten)
                 }
                 None => None,
@@ -368,7 +407,11 @@ fn checkpoint_chains_stay_complete(before: &State, state: &State) -> Result<(), 
     for checkpoint in state.checkpoints().values() {
         let name = &checkpoint.name;
         let old = before.checkpoint(&checkpoint.name);
-        prop_assert!(old.is_none_or(|old| old.phase <= checkpoint.phase), "the phase of {} regressed", name);
+        prop_assert!(
+            old.is_none_or(|old| old.phase <= checkpoint.phase),
+            "the phase of {} regressed",
+            name
+        );
         prop_assert!(
             !checkpoint.deleted || needed.contains(&checkpoint.name),
             "{} is deleted and unused but still stored",

@@ -4,6 +4,10 @@
 
 mod invariants;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
 use dray_model::assignment::{
     CheckpointAction, CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, TaskReport,
 };
@@ -22,11 +26,9 @@ use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::{Command, Op, Refusal, Reply, State, apply, assignment, plan};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
 
-/// One random test step. Its numbers are mapped to nodes, workloads and other objects, so any value is valid.
+/// One random test step. Its numbers are mapped to nodes, workloads and other objects, so any value
+/// is valid.
 #[derive(Debug, Clone)]
 enum Input {
     Register {
@@ -241,7 +243,8 @@ fn node_info(number: u8, boot: u8) -> NodeInfo {
     }
 }
 
-/// Returns a workload's fixed type: the fourth is a job, the fifth a daemon, and the others are services.
+/// Returns a workload's fixed type: the fourth is a job, the fifth a daemon, and the others are
+/// services.
 fn kind(workload: u8) -> &'static str {
     ["service", "service", "service", "job", "daemon"][usize::from(workload)]
 }
@@ -322,7 +325,8 @@ impl World {
         let mut world = World { other: state.clone(), state, now_ms: 1_000_000, given, offered };
         // Initial state: three nodes running two tasks.
         let nodes = (0..3).map(|node| Input::Register { node, boot: 0 });
-        let spec = Input::Apply { workload: 0, replicas: 2, memory_mib: 200, never: false, wait: false };
+        let spec =
+            Input::Apply { workload: 0, replicas: 2, memory_mib: 200, never: false, wait: false };
         let obey = (0..3).map(|node| Input::SyncTasks { node });
         for input in nodes {
             world.run(&input).unwrap();
@@ -342,7 +346,11 @@ impl World {
         let index = before.applied() + 1;
         let outcome = apply(&mut self.state, index, &command);
         if is_redundant(&before, &command.op) {
-            prop_assert!(outcome.changes.is_empty(), "a redundant command changed {:?}", outcome.changes);
+            prop_assert!(
+                outcome.changes.is_empty(),
+                "a redundant command changed {:?}",
+                outcome.changes
+            );
         }
         // The second replica applies the entry after an encode/decode round trip.
         let bytes = dray_scheduler_core::codec::encode_command(&command).unwrap();
@@ -352,8 +360,16 @@ impl World {
         if outcome.result.is_err() {
             prop_assert!(outcome.changes.is_empty(), "a refusal changed {:?}", outcome.changes);
             prop_assert_eq!(before.tasks(), self.state.tasks(), "a refusal changed tasks");
-            prop_assert_eq!(before.migrations(), self.state.migrations(), "a refusal changed migrations");
-            prop_assert_eq!(before.checkpoints(), self.state.checkpoints(), "a refusal changed checkpoints");
+            prop_assert_eq!(
+                before.migrations(),
+                self.state.migrations(),
+                "a refusal changed migrations"
+            );
+            prop_assert_eq!(
+                before.checkpoints(),
+                self.state.checkpoints(),
+                "a refusal changed checkpoints"
+            );
         }
         invariants::check_all(&before, &self.state)?;
         invariants::only_affected_assignments_change(&before, &self.state, &outcome.affected)?;
@@ -361,18 +377,24 @@ impl World {
         Ok(outcome.result)
     }
 
-    /// Checks that each epoch is assigned once and that epochs only increase, even across tasks of the same
-    /// name. An epoch reserved by a migration is assigned only by that migration's commit.
+    /// Checks that each epoch is assigned once and that epochs only increase, even across tasks of
+    /// the same name. An epoch reserved by a migration is assigned only by that migration's commit.
     fn epochs_only_grow(&mut self, before: &State) -> Result<(), TestCaseError> {
         for task in self.state.tasks().values().filter(|task| task.node.is_some()) {
             let old = before.task(&task.id).filter(|old| old.node.is_some());
-            let same_right = old.is_some_and(|old| old.epoch == task.epoch && old.node == task.node);
+            let same_right =
+                old.is_some_and(|old| old.epoch == task.epoch && old.node == task.node);
             let highest = self.given.entry(task.id.clone()).or_default();
             if same_right {
                 prop_assert_eq!(task.epoch, *highest, "the epoch of {} regressed", task.id);
                 continue;
             }
-            prop_assert!(task.epoch > *highest, "{} was assigned epoch {} again", task.id, task.epoch);
+            prop_assert!(
+                task.epoch > *highest,
+                "{} was assigned epoch {} again",
+                task.id,
+                task.epoch
+            );
             *highest = task.epoch;
             let committed = task.migration.is_some();
             let offered = self.offered.get(&task.id).copied().unwrap_or_default();
@@ -394,9 +416,9 @@ impl World {
             Input::Plan => self.plan(),
             Input::SyncTasks { node: number } => self.sync_tasks(&node(*number)),
             Input::SyncFiles { node: number } => self.sync_files(&node(*number)),
-            Input::RaiseVersion => {
-                self.apply(Op::RaiseClusterVersion { to: self.state.cluster_version().next() }).map(drop)
-            }
+            Input::RaiseVersion => self
+                .apply(Op::RaiseClusterVersion { to: self.state.cluster_version().next() })
+                .map(drop),
             Input::Wait { seconds } => {
                 self.now_ms += seconds * 1000;
                 Ok(())
@@ -415,7 +437,8 @@ impl World {
             &plan,
             &dray_scheduler_core::plan(&self.other, self.now_ms, &PlannerConfig::default())
         );
-        let admissions = plan::admissions_after(&plan.steps, &self.state, &PlannerConfig::default());
+        let admissions =
+            plan::admissions_after(&plan.steps, &self.state, &PlannerConfig::default());
         for step in plan.steps.into_iter().chain(admissions) {
             let refusal = self.apply(step.op.clone())?.err();
             prop_assert_eq!(refusal, None, "planned step {:?} was rejected", step);
@@ -439,28 +462,36 @@ impl World {
     fn sync_tasks(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
         let Some(session) = self.state.session(name) else { return Ok(()) };
         let tasks = assignment(&self.state, name).tasks.into_values().map(|task| {
-            let phase =
-                if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+            let phase = if task.desired == DesiredState::Run {
+                TaskPhase::Running
+            } else {
+                TaskPhase::Stopped
+            };
             TaskReport::new(task.task, task.epoch, phase, self.now_ms)
         });
         let tasks = tasks.collect();
         self.apply(report_op(name, session, tasks, vec![], vec![])).map(drop)
     }
 
-    /// Reports that a node has taken or stored all its assigned checkpoints and images, and dropped all
-    /// others.
+    /// Reports that a node has taken or stored all its assigned checkpoints and images, and dropped
+    /// all others.
     fn sync_files(&mut self, name: &NodeName) -> Result<(), TestCaseError> {
         let Some(session) = self.state.session(name) else { return Ok(()) };
         let assigned = assignment(&self.state, name).checkpoints;
         let gone = self.state.checkpoints().values().filter(|c| !assigned.contains_key(&c.name));
-        let dropped = gone
-            .filter(|c| c.holders.contains(name))
-            .map(|c| CheckpointReport { checkpoint: c.name.clone(), event: CheckpointEvent::Dropped });
+        let dropped = gone.filter(|c| c.holders.contains(name)).map(|c| CheckpointReport {
+            checkpoint: c.name.clone(),
+            event: CheckpointEvent::Dropped,
+        });
         let mut reports: Vec<_> = dropped.collect();
         let done = assigned.into_values().map(|c| {
             let event = match c.action {
                 CheckpointAction::Take { .. } => CheckpointEvent::Taken {
-                    file: CheckpointFile { digest: "sha256:a".into(), size_bytes: 1, at_ms: self.now_ms },
+                    file: CheckpointFile {
+                        digest: "sha256:a".into(),
+                        size_bytes: 1,
+                        at_ms: self.now_ms,
+                    },
                     stats: CheckpointStats::default(),
                 },
                 CheckpointAction::Keep { file } => CheckpointEvent::Held { digest: file.digest },
@@ -489,10 +520,13 @@ impl World {
             Input::Register { node: n, boot } => {
                 Op::RegisterNode { name: node(*n), info: Box::new(node_info(*n, *boot)) }
             }
-            Input::Lose { node: n } => {
-                Op::MarkNodeLost { node: node(*n), session: self.state.session(&node(*n)).unwrap_or(0) }
+            Input::Lose { node: n } => Op::MarkNodeLost {
+                node: node(*n),
+                session: self.state.session(&node(*n)).unwrap_or(0),
+            },
+            Input::DeleteNode { node: n, force } => {
+                Op::DeleteNode { node: node(*n), force: *force }
             }
-            Input::DeleteNode { node: n, force } => Op::DeleteNode { node: node(*n), force: *force },
             Input::Apply { workload: w, replicas, memory_mib, never, wait } => Op::ApplyWorkload {
                 name: workload(*w),
                 labels: Labels::new(),
@@ -501,7 +535,9 @@ impl World {
             Input::Scale { workload: w, replicas } => {
                 Op::ScaleWorkload { name: workload(*w), replicas: *replicas }
             }
-            Input::Delete { workload: w } => Op::DeleteWorkload { name: workload(*w), volumes: false },
+            Input::Delete { workload: w } => {
+                Op::DeleteWorkload { name: workload(*w), volumes: false }
+            }
             Input::Cordon { node: n, drain: true } => Op::Drain { node: node(*n) },
             Input::Cordon { node: n, drain: false } => Op::Cordon { node: node(*n) },
             Input::Uncordon { node: n } => Op::Uncordon { node: node(*n) },
@@ -517,28 +553,39 @@ impl World {
                 reason: "user".into(),
                 chosen: None,
             },
-            Input::Abort { pick } => Op::AbortMigration { id: self.pick(*pick)?, failure: "user".into() },
+            Input::Abort { pick } => {
+                Op::AbortMigration { id: self.pick(*pick)?, failure: "user".into() }
+            }
             Input::Stop { workload: w, slot } => Op::StopTask { task: task(w, slot) },
-            Input::Place { workload: w, slot, node: n } => Op::Place { task: task(w, slot), node: node(*n) },
+            Input::Place { workload: w, slot, node: n } => {
+                Op::Place { task: task(w, slot), node: node(*n) }
+            }
             Input::ReportTask { node: n, pick, phase, old } => {
                 self.task_report(&node(*n), *pick, *phase, *old)?
             }
-            Input::Milestone { pick, side, milestone } => self.milestone(*pick, *side, milestone)?,
-            Input::Checkpoint { workload: w, slot, stop, base } => Op::CreateCheckpoint(CheckpointRequest {
-                task: task(w, slot),
-                name: None,
-                leave_running: !stop,
-                base: base.and_then(|pick| self.checkpoint(pick)),
-                origin: CheckpointOrigin::User,
-            }),
+            Input::Milestone { pick, side, milestone } => {
+                self.milestone(*pick, *side, milestone)?
+            }
+            Input::Checkpoint { workload: w, slot, stop, base } => {
+                Op::CreateCheckpoint(CheckpointRequest {
+                    task: task(w, slot),
+                    name: None,
+                    leave_running: !stop,
+                    base: base.and_then(|pick| self.checkpoint(pick)),
+                    origin: CheckpointOrigin::User,
+                })
+            }
             Input::Restore { pick, as_workload } => Op::RestoreCheckpoint {
                 name: self.checkpoint(*pick)?,
                 as_workload: as_workload.map(workload),
                 allow_file_renumbering: false,
             },
-            Input::DeleteCheckpoint { pick } => Op::DeleteCheckpoint { name: self.checkpoint(*pick)? },
+            Input::DeleteCheckpoint { pick } => {
+                Op::DeleteCheckpoint { name: self.checkpoint(*pick)? }
+            }
             Input::ReportCheckpoint { pick, node: n, event } => {
-                let report = CheckpointReport { checkpoint: self.checkpoint(*pick)?, event: event.clone() };
+                let report =
+                    CheckpointReport { checkpoint: self.checkpoint(*pick)?, event: event.clone() };
                 report_op(&node(*n), self.state.session(&node(*n))?, vec![], vec![], vec![report])
             }
             Input::Witnesses { settle } => self.witness_op(*settle),
@@ -586,7 +633,12 @@ impl World {
             (Side::Source, Milestone::Cleaned),
         ] {
             let name = if side == Side::Source { &migration.source } else { &migration.target };
-            let report = MigrationReport { migration: id, side, milestone, stats: MigrationStats::default() };
+            let report = MigrationReport {
+                migration: id,
+                side,
+                milestone,
+                stats: MigrationStats::default(),
+            };
             let session = self.state.session(name).unwrap();
             self.apply(report_op(name, session, vec![], vec![report], vec![]))?.unwrap();
         }

@@ -3,10 +3,12 @@
 mod balancing;
 mod maintenance;
 
-use crate::{secrets, show};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
 use dray_model::assignment::{
-    CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, ReplicaReport, ReplicationOutcome,
-    TaskAssignment, TaskReport, VolumeAction,
+    CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, ReplicaReport,
+    ReplicationOutcome, TaskAssignment, TaskReport, VolumeAction,
 };
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin, CheckpointStats};
 use dray_model::ids::NodeName;
@@ -20,12 +22,14 @@ use dray_model::spec::{Labels, MigrationOverrides, WorkloadSpec};
 use dray_model::task::{Exit, Migratability};
 use dray_model::{CpuFeatures, CpuMillis, DesiredState, MemoryBytes, TaskPhase};
 use dray_scheduler_core::apply::apply_noop;
-use dray_scheduler_core::command::{CheckpointRequest, ImportedCheckpoint, ImportedImage, NodeReport};
+use dray_scheduler_core::command::{
+    CheckpointRequest, ImportedCheckpoint, ImportedImage, NodeReport,
+};
 use dray_scheduler_core::place::{ClusterSnapshot, choose_targets, plan_drain};
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::{Change, Command, Op, Refusal, Reply, State, apply, assignment, plan};
-use std::net::{Ipv4Addr, SocketAddr};
-use std::time::Duration;
+
+use crate::{secrets, show};
 
 pub(crate) struct Bench {
     state: State,
@@ -53,7 +57,9 @@ impl<'a> ScriptArgs<'a> {
     }
 
     pub(crate) fn at(&self, index: usize) -> &'a str {
-        self.positional.get(index).unwrap_or_else(|| panic!("missing argument in {:?}", self.positional))
+        self.positional
+            .get(index)
+            .unwrap_or_else(|| panic!("missing argument in {:?}", self.positional))
     }
 
     fn rest(&self, from: usize) -> String {
@@ -130,22 +136,36 @@ impl Bench {
             "plan" => self.plan(),
             "step" => self.step(),
             "settle" => self.settle(),
-            "tasks" => self.state.tasks().values().map(|task| show::task(&self.state, task)).collect(),
+            "tasks" => {
+                self.state.tasks().values().map(|task| show::task(&self.state, task)).collect()
+            }
             "migrations" => self.state.migrations().values().map(show::migration).collect(),
             "checkpoints" => self.state.checkpoints().values().map(show::checkpoint).collect(),
             "volumes" => self.state.volumes().records().values().map(show::volume).collect(),
-            "services" => self.state.workloads().values().map(|workload| show::service(workload)).collect(),
+            "services" => {
+                self.state.workloads().values().map(|workload| show::service(workload)).collect()
+            }
             "transaction" => self.transaction(command.trim_start_matches("transaction ")),
             "conditions" => show::conditions(&self.state, args.at(1), self.now_ms),
-            "objects" => {
-                self.state.objects().keys().chain(self.state.secret_table().keys()).cloned().collect()
-            }
+            "objects" => self
+                .state
+                .objects()
+                .keys()
+                .chain(self.state.secret_table().keys())
+                .cloned()
+                .collect(),
             "pins" => secrets::pins(&self.state),
             "fetches" => {
-                vec![self.state.may_fetch(&name(args.at(1)), &secrets::source(args.at(2))).to_string()]
+                vec![
+                    self.state
+                        .may_fetch(&name(args.at(1)), &secrets::source(args.at(2)))
+                        .to_string(),
+                ]
             }
             "events" => self.events(args.at(1)),
-            "revisions" => show::revisions(self.state.workload(&args.at(1).parse().unwrap()).unwrap()),
+            "revisions" => {
+                show::revisions(self.state.workload(&args.at(1).parse().unwrap()).unwrap())
+            }
             "assigned" => show::assignment(&assignment(&self.state, &name(args.at(1)))),
             "wait" => {
                 self.now_ms += args.at(1).parse::<u64>().unwrap() * 1000;
@@ -165,7 +185,9 @@ impl Bench {
             "rebalance" | "balancer" | "taint" | "use" | "measure" | "round" | "finish" | "why" => {
                 self.balancing(&args)
             }
-            "run" => args.positional[1..].iter().flat_map(|node| self.sync_node(&name(node))).collect(),
+            "run" => {
+                args.positional[1..].iter().flat_map(|node| self.sync_node(&name(node))).collect()
+            }
             _ => {
                 let op = self.op(&args);
                 show::result(&self.apply(args.key("id"), op))
@@ -186,8 +208,13 @@ impl Bench {
     fn apply(&mut self, id: Option<&str>, op: Op) -> Result<Reply, Refusal> {
         let by = self.user.take();
         self.now_ms += 1;
-        let command =
-            Command { now_ms: self.now_ms, request_id: id.map(Into::into), op, by, precondition: None };
+        let command = Command {
+            now_ms: self.now_ms,
+            request_id: id.map(Into::into),
+            op,
+            by,
+            precondition: None,
+        };
         let index = self.state.applied() + 1;
         apply(&mut self.state, index, &command).result
     }
@@ -225,7 +252,10 @@ impl Bench {
             },
             "unvolume" => Op::DeleteVolume { id: args.at(1).parse().unwrap() },
             "deposit" => self.deposit(args),
-            "attach" => Op::AttachVolume { id: args.at(1).parse().unwrap(), to: args.at(2).parse().unwrap() },
+            "attach" => Op::AttachVolume {
+                id: args.at(1).parse().unwrap(),
+                to: args.at(2).parse().unwrap(),
+            },
             "undo" => Op::UndoWorkload {
                 name: args.at(1).parse().unwrap(),
                 to: args.positional.get(2).map(|number| number.parse().unwrap()),
@@ -243,11 +273,15 @@ impl Bench {
             }),
             "cordon" => Op::Cordon { node: name(args.at(1)) },
             "uncordon" => Op::Uncordon { node: name(args.at(1)) },
-            "forget" => Op::DeleteNode { node: name(args.at(1)), force: args.key("force").is_some() },
+            "forget" => {
+                Op::DeleteNode { node: name(args.at(1)), force: args.key("force").is_some() }
+            }
             "lose" => self.lose(args),
             "migrate" => self.migrate(args),
             "reserve" => self.reserve(args),
-            "abort" => Op::AbortMigration { id: args.at(1).parse().unwrap(), failure: args.rest(2) },
+            "abort" => {
+                Op::AbortMigration { id: args.at(1).parse().unwrap(), failure: args.rest(2) }
+            }
             "import" => Op::ImportImage(ImportedImage {
                 node: name(args.at(1)),
                 reference: args.at(2).into(),
@@ -288,7 +322,9 @@ impl Bench {
     fn rare_op(&self, args: &ScriptArgs<'_>) -> Op {
         match args.at(0) {
             "failover" => Op::ForceFailover { task: args.at(1).parse().unwrap() },
-            "relocate" => Op::MoveVolume { id: args.at(1).parse().unwrap(), node: name(args.at(2)) },
+            "relocate" => {
+                Op::MoveVolume { id: args.at(1).parse().unwrap(), node: name(args.at(2)) }
+            }
             "off" => Op::MarkNodeOff { node: name(args.at(1)) },
             "expire" => {
                 let node = name(args.at(1));
@@ -308,7 +344,11 @@ impl Bench {
             },
             "hush" => {
                 let node = name(args.at(1));
-                Op::RecordSilence { session: self.state.session(&node).unwrap(), node, silent: true }
+                Op::RecordSilence {
+                    session: self.state.session(&node).unwrap(),
+                    node,
+                    silent: true,
+                }
             }
             "label" => {
                 let set = args.labels("set").into_iter().map(|(key, value)| (key, Some(value)));
@@ -339,7 +379,9 @@ impl Bench {
         Op::ImportCheckpoint(ImportedCheckpoint {
             node: name(args.at(1)),
             name: args.at(2).parse().unwrap(),
-            subject: Box::new(self.state.checkpoint(&args.at(4).parse().unwrap()).unwrap().subject.clone()),
+            subject: Box::new(
+                self.state.checkpoint(&args.at(4).parse().unwrap()).unwrap().subject.clone(),
+            ),
             file: self.file(args.at(3)),
             stats: CheckpointStats::default(),
             needs: Box::new(Capabilities { criu, ..Capabilities::default() }),
@@ -352,29 +394,50 @@ impl Bench {
         let target = args.positional.get(2).map(|node| name(node));
         let overrides = overrides(args);
         let chosen = target.is_none().then(|| {
-            choose_targets(ClusterSnapshot::with_loads(&self.state, &self.config.loads), &tasks, &overrides)
+            choose_targets(
+                ClusterSnapshot::with_loads(&self.state, &self.config.loads),
+                &tasks,
+                &overrides,
+            )
         });
-        Op::CreateMigration { tasks, target, overrides: Box::new(overrides), reason: "user".into(), chosen }
+        Op::CreateMigration {
+            tasks,
+            target,
+            overrides: Box::new(overrides),
+            reason: "user".into(),
+            chosen,
+        }
     }
 
     /// Drains a node, and prints the plan as the API does.
     fn drain(&mut self, node: &NodeName, args: &ScriptArgs<'_>) -> Vec<String> {
-        let op = args.key("within").map_or(Op::Drain { node: node.clone() }, |seconds| Op::DrainWithin {
-            node: node.clone(),
-            within: Duration::from_secs(seconds.parse().unwrap()),
-            is_shutdown: args.key("shutdown").is_some(),
+        let op = args.key("within").map_or(Op::Drain { node: node.clone() }, |seconds| {
+            Op::DrainWithin {
+                node: node.clone(),
+                within: Duration::from_secs(seconds.parse().unwrap()),
+                is_shutdown: args.key("shutdown").is_some(),
+            }
         });
         let refusal = show::result(&self.apply(None, op));
         let plan = plan_drain(ClusterSnapshot::with_loads(&self.state, &self.config.loads), node);
         let how = |task| {
-            plan.fallbacks.get(task).map(|(method, why)| format!(": {method:?}, {why}")).unwrap_or_default()
+            plan.fallbacks
+                .get(task)
+                .map(|(method, why)| format!(": {method:?}, {why}"))
+                .unwrap_or_default()
         };
         let size = |task| {
-            let long = plan.transfers.get(task).filter(|(_, estimate)| estimate.duration.as_secs() >= 60);
+            let long =
+                plan.transfers.get(task).filter(|(_, estimate)| estimate.duration.as_secs() >= 60);
             long.map(|(target, estimate)| format!(" to {target}: {estimate:?}")).unwrap_or_default()
         };
-        let moving = plan.leaving.iter().map(|task| format!("moving {task}{}{}", size(task), how(task)));
-        refusal.into_iter().chain(moving).chain(plan.blocked.iter().map(show::blocked_task)).collect()
+        let moving =
+            plan.leaving.iter().map(|task| format!("moving {task}{}{}", size(task), how(task)));
+        refusal
+            .into_iter()
+            .chain(moving)
+            .chain(plan.blocked.iter().map(show::blocked_task))
+            .collect()
     }
 
     /// Prints an object's events, without timestamps.
@@ -389,9 +452,10 @@ impl Bench {
 
     fn checkpoint_report(&self, args: &ScriptArgs<'_>) -> CheckpointReport {
         let event = match args.at(0) {
-            "taken" => {
-                CheckpointEvent::Taken { file: self.file(args.at(3)), stats: CheckpointStats::default() }
-            }
+            "taken" => CheckpointEvent::Taken {
+                file: self.file(args.at(3)),
+                stats: CheckpointStats::default(),
+            },
             "held" => CheckpointEvent::Held { digest: args.at(3).into() },
             "dropped" => CheckpointEvent::Dropped,
             _ => CheckpointEvent::Failed { failure: args.rest(3) },
@@ -438,7 +502,9 @@ impl Bench {
                 size_bytes: 1,
                 removed: args.at(0) == "lacks",
             }),
-            "taken" | "held" | "dropped" | "failed" => checkpoints.push(self.checkpoint_report(args)),
+            "taken" | "held" | "dropped" | "failed" => {
+                checkpoints.push(self.checkpoint_report(args))
+            }
             "keeps" | "copied" | "misses" | "replicate" | "stall" | "disk" | "faults" => {}
             other => panic!("unknown command: {other}"),
         }
@@ -466,7 +532,8 @@ impl Bench {
     }
 
     fn replica_reports(&self, args: &ScriptArgs<'_>) -> Vec<ReplicaReport> {
-        let stored = |idle_generation| ReplicationOutcome::Stored { at_ms: self.now_ms, idle_generation };
+        let stored =
+            |idle_generation| ReplicationOutcome::Stored { at_ms: self.now_ms, idle_generation };
         if args.at(0) == "misses" {
             return vec![ReplicaReport {
                 dir: args.at(2).parse().unwrap(),
@@ -475,7 +542,14 @@ impl Bench {
         }
         if args.at(0) == "copied" {
             let generation = args.key("idle").map(|number| number.parse().unwrap());
-            let dir = self.state.volume(&args.at(2).parse().unwrap()).unwrap().replica.clone().unwrap().dir;
+            let dir = self
+                .state
+                .volume(&args.at(2).parse().unwrap())
+                .unwrap()
+                .replica
+                .clone()
+                .unwrap()
+                .dir;
             return vec![ReplicaReport { dir, outcome: stored(generation) }];
         }
         let here = name(args.at(1));
@@ -483,7 +557,9 @@ impl Bench {
             assignment(&self.state, from).volumes.into_values().map(move |duty| (from, duty))
         });
         let report = |(from, duty): (&NodeName, VolumeAction)| {
-            let VolumeAction::Send { node, replica_dir, generation, idle, .. } = duty else { return None };
+            let VolumeAction::Send { node, replica_dir, generation, idle, .. } = duty else {
+                return None;
+            };
             let outcome = match args.at(0) {
                 "replicate" if node == here => stored(idle.then_some(generation)),
                 "stall" if *from == here => ReplicationOutcome::Failed { reason: args.rest(2) },
@@ -497,7 +573,8 @@ impl Bench {
     fn task_report(&self, args: &ScriptArgs<'_>) -> TaskReport {
         let id = args.at(2).parse().unwrap();
         let epoch = self.state.task(&id).unwrap().epoch;
-        let epoch = args.key("epoch").map_or(epoch, |text| dray_model::Epoch(text.parse().unwrap()));
+        let epoch =
+            args.key("epoch").map_or(epoch, |text| dray_model::Epoch(text.parse().unwrap()));
         TaskReport {
             message: args.rest(4),
             restarts: args.key("restarts").map_or(0, |text| text.parse().unwrap()),
@@ -509,15 +586,19 @@ impl Bench {
                 at_ms: self.now_ms,
             }),
             unready: args.key("ready") == Some("no"),
-            migratability: args.key("blocker").map_or_else(Default::default, |blocker| match blocker {
-                "none" => Migratability::Migratable,
-                found => Migratability::Blocked(found.into()),
-            }),
+            migratability: args.key("blocker").map_or_else(
+                Default::default,
+                |blocker| match blocker {
+                    "none" => Migratability::Migratable,
+                    found => Migratability::Blocked(found.into()),
+                },
+            ),
             ..TaskReport::new(id, epoch, phase(args.at(3)), self.now_ms)
         }
     }
 
-    /// Reports that a node has carried out its assignment: all tasks are running or stopped as desired.
+    /// Reports that a node has carried out its assignment: all tasks are running or stopped as
+    /// desired.
     fn sync_node(&mut self, node: &NodeName) -> Vec<String> {
         let assigned = assignment(&self.state, node);
         let done = |desired| match desired {
@@ -525,7 +606,8 @@ impl Bench {
             DesiredState::Stop => TaskPhase::Stopped,
         };
         let has_ended = |task: &TaskAssignment| {
-            task.desired == DesiredState::Run && self.state.is_done(self.state.task(&task.task).unwrap())
+            task.desired == DesiredState::Run
+                && self.state.is_done(self.state.task(&task.task).unwrap())
         };
         let tasks = assigned.tasks.into_values().filter(|task| !has_ended(task));
         let tasks = tasks.map(|task| TaskReport {
@@ -537,7 +619,8 @@ impl Bench {
         let migrations = vec![];
         let images = vec![];
         let checkpoints = vec![];
-        let discarded = assigned.volumes.into_iter().filter(|(_, duty)| *duty == VolumeAction::Discard);
+        let discarded =
+            assigned.volumes.into_iter().filter(|(_, duty)| *duty == VolumeAction::Discard);
         let all_checkpoints = false;
         let discarded_volumes = discarded.map(|(dir, _)| dir).collect();
         let replicas = vec![];
@@ -599,7 +682,8 @@ fn node_info(number: u8, args: &ScriptArgs<'_>) -> NodeInfo {
         "sd" => DirtyTracking::SoftDirty,
         other => panic!("unknown dirty tracking: {other}"),
     });
-    let cpu_features = CpuFeatures { flags: listed("features").map(Into::into).collect(), xsave_bytes: 0 };
+    let cpu_features =
+        CpuFeatures { flags: listed("features").map(Into::into).collect(), xsave_bytes: 0 };
     let dirty_tracking = dirty_tracking.collect();
     NodeInfo {
         boot_id: String::new(),
@@ -634,8 +718,13 @@ fn namespace(args: &ScriptArgs<'_>) -> Op {
         ..Quota::default()
     };
     let default_limits = Quantities { memory: bytes("default-limit"), ..Quantities::default() };
-    let spec = ObjectSpec::Namespace(NamespaceSpec { quota, default_limits, ..NamespaceSpec::default() });
-    Op::PutObject(Box::new(ObjectDefinition { name: args.at(1).into(), labels: Labels::new(), spec }))
+    let spec =
+        ObjectSpec::Namespace(NamespaceSpec { quota, default_limits, ..NamespaceSpec::default() });
+    Op::PutObject(Box::new(ObjectDefinition {
+        name: args.at(1).into(),
+        labels: Labels::new(),
+        spec,
+    }))
 }
 
 fn manifest(args: &ScriptArgs<'_>) -> Op {
@@ -643,7 +732,8 @@ fn manifest(args: &ScriptArgs<'_>) -> Op {
     Op::ApplyWorkload { name: args.at(1).parse().unwrap(), labels: Labels::new(), spec }
 }
 
-/// Builds the volume specs. The first volume is named `data`; the others are named after their mount paths.
+/// Builds the volume specs. The first volume is named `data`; the others are named after their
+/// mount paths.
 fn volumes(args: &ScriptArgs<'_>) -> Vec<serde_json::Value> {
     let copies: u32 = args.key("copies").unwrap_or("1").parse().unwrap();
     let max_lag = args.key("max-lag").map(|seconds| format!("{seconds}s"));
@@ -653,7 +743,12 @@ fn volumes(args: &ScriptArgs<'_>) -> Vec<serde_json::Value> {
             "size": args.key("size").unwrap_or("10Gi"), "reserve": args.key("reserve"),
         })
     };
-    args.key("volume").into_iter().flat_map(|paths| paths.split(',')).enumerate().map(volume).collect()
+    args.key("volume")
+        .into_iter()
+        .flat_map(|paths| paths.split(','))
+        .enumerate()
+        .map(volume)
+        .collect()
 }
 
 fn spec(args: &ScriptArgs<'_>) -> WorkloadSpec {

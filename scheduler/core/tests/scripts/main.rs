@@ -1,8 +1,8 @@
 //! Golden script tests: commands, and the scheduler's expected decisions.
 //!
-//! A line that starts with `> ` is a command; see [`bench::Bench::run`]. The lines below it, up to an empty
-//! line, are its expected output. `UPDATE_SCRIPTS=1` rewrites the scripts with the actual output: review the
-//! diff as carefully as code.
+//! A line that starts with `> ` is a command; see [`bench::Bench::run`]. The lines below it, up to
+//! an empty line, are its expected output. `UPDATE_SCRIPTS=1` rewrites the scripts with the actual
+//! output: review the diff as carefully as code.
 
 #![expect(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -138,9 +138,14 @@ scripts!(
 /// Creates a one-node cluster running a workload that has a checkpoint policy.
 fn with_checkpoint_policy(workload: &str) -> Bench {
     let mut bench = Bench::new();
-    for command in
-        ["node node-1", "import node-1 redis:7 sha256:i", workload, "settle", "run node-1", "wait 60"]
-    {
+    for command in [
+        "node node-1",
+        "import node-1 redis:7 sha256:i",
+        workload,
+        "settle",
+        "run node-1",
+        "wait 60",
+    ] {
         bench.run(command);
     }
     bench
@@ -149,7 +154,10 @@ fn with_checkpoint_policy(workload: &str) -> Bench {
 /// Returns the name of the checkpoint in progress.
 fn checkpoint_in_progress(bench: &mut Bench) -> String {
     let all = bench.run("checkpoints");
-    let line = all.iter().find(|line| line.contains(" Taking ")).expect("a checkpoint should be in progress");
+    let line = all
+        .iter()
+        .find(|line| line.contains(" Taking "))
+        .expect("a checkpoint should be in progress");
     line.split(' ').next().unwrap().to_owned()
 }
 

@@ -1,9 +1,11 @@
-//! Script commands for secrets. In scripts, a secret value is a number that doubles as its fingerprint.
+//! Script commands for secrets. In scripts, a secret value is a number that doubles as its
+//! fingerprint.
 
-use crate::bench::ScriptArgs;
 use dray_model::secret::{OnChange, SealedValue, SecretFile, SecretKind, SecretRef};
 use dray_scheduler_core::command::SecretWrite;
 use dray_scheduler_core::{Op, State};
+
+use crate::bench::ScriptArgs;
 
 pub(crate) fn source(reference: &str) -> SecretRef {
     SecretRef::new(SecretKind::Secret, reference)
@@ -45,8 +47,8 @@ pub(crate) fn files(args: &ScriptArgs<'_>) -> Vec<SecretFile> {
     [("file", OnChange::Restart), ("live", OnChange::Update)].into_iter().filter_map(file).collect()
 }
 
-/// Prints the secret values that a node would receive for each workload's current revision, and how many
-/// previous versions are kept.
+/// Prints the secret values that a node would receive for each workload's current revision, and how
+/// many previous versions are kept.
 pub(crate) fn pins(state: &State) -> Vec<String> {
     let mut lines = Vec::new();
     for (name, workload) in state.workloads() {
@@ -58,6 +60,8 @@ pub(crate) fn pins(state: &State) -> Vec<String> {
             lines.extend(source.select(values).map(line));
         }
     }
-    lines.extend(state.secrets().map(|secret| format!("{}: {} former", secret.id, secret.previous.len())));
+    lines.extend(
+        state.secrets().map(|secret| format!("{}: {} former", secret.id, secret.previous.len())),
+    );
     lines
 }

@@ -1,8 +1,8 @@
 //! Formats commands, replies and objects as golden script output.
 
 use dray_model::assignment::{
-    Assignment, CheckpointAction, CheckpointAssignment, ImageAssignment, MigrationAssignment, TaskAssignment,
-    VolumeAction,
+    Assignment, CheckpointAction, CheckpointAssignment, ImageAssignment, MigrationAssignment,
+    TaskAssignment, VolumeAction,
 };
 use dray_model::condition::Condition;
 use dray_model::job::JobRun;
@@ -16,9 +16,10 @@ use dray_scheduler_core::{BlockedTask, Op, Refusal, Reply, State, conditions};
 
 pub(crate) fn result(result: &Result<Reply, Refusal>) -> Vec<String> {
     match result {
-        Err(Refusal::Transaction { refusals }) => {
-            refusals.iter().map(|(step, refusal)| format!("step {step} refused: {refusal}")).collect()
-        }
+        Err(Refusal::Transaction { refusals }) => refusals
+            .iter()
+            .map(|(step, refusal)| format!("step {step} refused: {refusal}"))
+            .collect(),
         Ok(Reply::Transaction { replies }) => {
             replies.iter().flat_map(|reply| self::result(&Ok(reply.clone()))).collect()
         }
@@ -47,8 +48,12 @@ pub(crate) fn conditions(state: &State, object: &str, now_ms: u64) -> Vec<String
         }
         ("task", id) => conditions::of_task(state, state.task(&id.parse().unwrap()).unwrap()),
         ("node", name) => conditions::of_node(state, state.node(&name.parse().unwrap()).unwrap()),
-        ("migration", id) => conditions::of_migration(state.migration(id.parse().unwrap()).unwrap()),
-        ("checkpoint", name) => conditions::of_checkpoint(state.checkpoint(&name.parse().unwrap()).unwrap()),
+        ("migration", id) => {
+            conditions::of_migration(state.migration(id.parse().unwrap()).unwrap())
+        }
+        ("checkpoint", name) => {
+            conditions::of_checkpoint(state.checkpoint(&name.parse().unwrap()).unwrap())
+        }
         _ => panic!("{object} has no conditions"),
     };
     let line = |Condition { kind, status, failed, reason, message }| {
@@ -93,7 +98,9 @@ pub(crate) fn op(op: &Op) -> String {
         Op::ExtendMigration { id, .. } => format!("extend {id}"),
         Op::ForceMigration { id } => format!("force {id}"),
         Op::AbortMigration { id, failure } => format!("abort {id}: {failure}"),
-        Op::CreateCheckpoint(CheckpointRequest { task, base: None, .. }) => format!("checkpoint {task}"),
+        Op::CreateCheckpoint(CheckpointRequest { task, base: None, .. }) => {
+            format!("checkpoint {task}")
+        }
         Op::CreateCheckpoint(CheckpointRequest { task, base: Some(base), .. }) => {
             format!("checkpoint {task} on top of {base}")
         }
@@ -101,12 +108,18 @@ pub(crate) fn op(op: &Op) -> String {
         Op::RemoveNode { node } => format!("remove {node}"),
         Op::FailCheckpoint { name, failure } => format!("fail checkpoint {name}: {failure}"),
         Op::ReleaseFiles => "release files".into(),
-        Op::CompleteUpdate { workload, revision } => format!("settle {workload} at revision {revision}"),
-        Op::FailUpdate { workload, revision, .. } => format!("fail revision {revision} of {workload}"),
+        Op::CompleteUpdate { workload, revision } => {
+            format!("settle {workload} at revision {revision}")
+        }
+        Op::FailUpdate { workload, revision, .. } => {
+            format!("fail revision {revision} of {workload}")
+        }
         Op::StartRun { workload, .. } => format!("start a run of {workload}"),
         Op::SkipRun { workload, .. } => format!("skip a run of {workload}"),
         Op::FinishRun { workload, revision, failure } => {
-            let how = failure.as_ref().map_or("has succeeded".into(), |f| format!("has failed: {}", f.task));
+            let how = failure
+                .as_ref()
+                .map_or("has succeeded".into(), |f| format!("has failed: {}", f.task));
             format!("run {revision} of {workload} {how}")
         }
         Op::DeleteWorkload { name, .. } => format!("delete workload {name}"),
@@ -120,13 +133,19 @@ pub(crate) fn op(op: &Op) -> String {
             format!("settle the drain of {node} with {} left", blocked.len())
         }
         Op::Rebalance { chosen, .. } => {
-            let each =
-                chosen.iter().map(|one| format!("migrate {} to {}: {}", one.task, one.target, one.reason));
+            let each = chosen
+                .iter()
+                .map(|one| format!("migrate {} to {}: {}", one.task, one.target, one.reason));
             each.collect::<Vec<_>>().join("\n")
         }
         Op::Preempt(preemption) => {
             let victims: Vec<String> = preemption.victims.iter().map(ToString::to_string).collect();
-            format!("preempt {} on {} for {}", victims.join(","), preemption.node, preemption.pending)
+            format!(
+                "preempt {} on {} for {}",
+                victims.join(","),
+                preemption.node,
+                preemption.pending
+            )
         }
         Op::Autoscale { name, reason, .. } => format!("autoscale {name} {reason}"),
         Op::RecordEvent { object, reason, message } => format!("{reason} {object} {message}"),
@@ -138,13 +157,26 @@ pub(crate) fn op(op: &Op) -> String {
 /// Formats a workload's revision history, job runs and rolling update.
 pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
     let revision = |(number, known): (&u64, &Revision)| {
-        let failure =
-            known.failure.as_ref().map(|failure| format!(", failed: {}: {}", failure.task, failure.reason));
-        format!("revision {number} {} ({:?}){}", known.image, known.origin, failure.unwrap_or_default())
+        let failure = known
+            .failure
+            .as_ref()
+            .map(|failure| format!(", failed: {}: {}", failure.task, failure.reason));
+        format!(
+            "revision {number} {} ({:?}){}",
+            known.image,
+            known.origin,
+            failure.unwrap_or_default()
+        )
     };
     let rollout = workload.rollout.map(|rollout| {
-        let back = rollout.from.map_or("no rollback revision".into(), |from| format!("from revision {from}"));
-        format!("to revision {}, {back}{}", workload.revision, if rollout.paused { ", paused" } else { "" })
+        let back = rollout
+            .from
+            .map_or("no rollback revision".into(), |from| format!("from revision {from}"));
+        format!(
+            "to revision {}, {back}{}",
+            workload.revision,
+            if rollout.paused { ", paused" } else { "" }
+        )
     });
     let run = |(number, run): (&u64, &JobRun)| {
         let how = match (&run.failure, run.ended_ms) {
@@ -154,7 +186,13 @@ pub(crate) fn revisions(workload: &Workload) -> Vec<String> {
         };
         format!("run {number} {how}")
     };
-    workload.revisions.iter().map(revision).chain(workload.runs.iter().map(run)).chain(rollout).collect()
+    workload
+        .revisions
+        .iter()
+        .map(revision)
+        .chain(workload.runs.iter().map(run))
+        .chain(rollout)
+        .collect()
 }
 
 pub(crate) fn task(state: &State, task: &Task) -> String {
@@ -186,7 +224,10 @@ pub(crate) fn migration(m: &Migration) -> String {
     let failure = m.failure.as_ref().map(|failure| format!(": {failure}")).unwrap_or_default();
     let group = m.group.map(|group| format!(" of {group}")).unwrap_or_default();
     let forced = if m.forced { " (forced)" } else { "" };
-    format!("{}{group} {} {} -> {} {:?}{forced}{failure}", m.id, m.task, m.source, m.target, m.phase)
+    format!(
+        "{}{group} {} {} -> {} {:?}{forced}{failure}",
+        m.id, m.task, m.source, m.target, m.phase
+    )
 }
 
 pub(crate) fn assignment(assignment: &Assignment) -> Vec<String> {
@@ -217,13 +258,24 @@ pub(crate) fn volume(v: &Volume) -> String {
     let used = if v.used { "used" } else { "new" };
     let replica = |kind: &str, copy: &dray_model::VolumeReplica| {
         let at = copy.at_ms.map_or("empty".into(), |at_ms| format!("of {at_ms}"));
-        format!(", {kind} on {} ({}) in {}", copy.node, if copy.in_sync { "in sync" } else { &at }, copy.dir)
+        format!(
+            ", {kind} on {} ({}) in {}",
+            copy.node,
+            if copy.in_sync { "in sync" } else { &at },
+            copy.dir
+        )
     };
     let retired = v.retired_replica.iter().map(|copy| replica("retired replica", copy));
     let bases = v.bases.iter().map(|base| format!(", base on {} in {}", base.node, base.dir));
     let error = v.replication_error.iter().map(|error| format!("; {error}"));
-    let copy: String =
-        v.replica.iter().map(|copy| replica("copy", copy)).chain(retired).chain(bases).chain(error).collect();
+    let copy: String = v
+        .replica
+        .iter()
+        .map(|copy| replica("copy", copy))
+        .chain(retired)
+        .chain(bases)
+        .chain(error)
+        .collect();
     format!("{} {} {} {used}, in {}{copy}", v.id, v.node, MemoryBytes(v.size_bytes), v.dir)
 }
 
@@ -272,7 +324,8 @@ pub(crate) fn checkpoint(c: &Checkpoint) -> String {
 fn migration_assignment(m: &MigrationAssignment) -> String {
     let id = m.migration;
     let task = &m.task;
-    let mut line = format!("{:?} of {id} {}@{} {:?}{}", m.side, task.task, task.epoch, m.phase, mounts(task));
+    let mut line =
+        format!("{:?} of {id} {}@{} {:?}{}", m.side, task.task, task.epoch, m.phase, mounts(task));
     if m.params.dirty_tracking != DirtyTracking::None {
         line += &format!(" by {:?}", m.params.dirty_tracking);
     }

@@ -32,8 +32,8 @@ pub struct Identity {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AuthenticationError {
     #[error(
-        "malformed token: DRAY_TOKEN, which overrides a context, or the header `Authorization: Bearer TOKEN` must have one \
-         from `clusterctl token create`"
+        "malformed token: DRAY_TOKEN, which overrides a context, or the header `Authorization: \
+         Bearer TOKEN` must have one from `clusterctl token create`"
     )]
     Malformed,
     /// Doesn't say whether the user exists.
@@ -41,7 +41,9 @@ pub enum AuthenticationError {
     UnknownToken,
     #[error("token {0} has expired")]
     Expired(String),
-    #[error("the cluster has no user {0} who may authenticate with a certificate (`allowCertificate`)")]
+    #[error(
+        "the cluster has no user {0} who may authenticate with a certificate (`allowCertificate`)"
+    )]
     Certificate(String),
 }
 
@@ -68,12 +70,18 @@ impl Credential {
         }
     }
 
-    pub fn authenticate(&self, state: &State, now_ms: u64) -> Result<Identity, AuthenticationError> {
+    pub fn authenticate(
+        &self,
+        state: &State,
+        now_ms: u64,
+    ) -> Result<Identity, AuthenticationError> {
         let find = |name: &str| {
             state.user_named(name).and_then(|user| Some((user, user.definition.spec.as_user()?)))
         };
         match self {
-            Credential::Socket => Ok(Identity { name: ROOT.into(), spec: UserSpec::admin(), token: None }),
+            Credential::Socket => {
+                Ok(Identity { name: ROOT.into(), spec: UserSpec::admin(), token: None })
+            }
             Credential::Certificate(name) => match find(name) {
                 Some((_, spec)) if spec.allow_certificate => {
                     Ok(Identity { name: name.clone(), spec: spec.clone(), token: None })
@@ -83,8 +91,11 @@ impl Credential {
             Credential::Token { user: name, id, hash } => {
                 let (user, spec) = find(name).ok_or(AuthenticationError::UnknownToken)?;
                 // The time that a comparison of hashes takes reveals nothing about the secret.
-                let token =
-                    user.status.get(id).and_then(StatusEntry::as_token).filter(|one| one.hash == *hash);
+                let token = user
+                    .status
+                    .get(id)
+                    .and_then(StatusEntry::as_token)
+                    .filter(|one| one.hash == *hash);
                 let token = token.ok_or(AuthenticationError::UnknownToken)?;
                 if token.expires_ms <= now_ms {
                     return Err(AuthenticationError::Expired(id.clone()));
@@ -107,16 +118,18 @@ pub fn new_token(user: &str, random: [u8; 32]) -> (String, String) {
     (id, text)
 }
 
-/// Returns what the cluster stores in place of a token's text. The text is random, so it needs no salt.
+/// Returns what the cluster stores in place of a token's text. The text is random, so it needs no
+/// salt.
 pub fn hash(text: &str) -> String {
     hex::encode(digest(&SHA256, text.as_bytes()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_scheduler_core::command::NewToken;
     use dray_scheduler_core::{Command, Op, apply};
+
+    use super::*;
 
     #[test]
     fn only_the_exact_unexpired_token_authenticates() {
@@ -144,7 +157,8 @@ mod tests {
             (format!("Basic {text}"), 0, Err(Malformed)),
             (text.clone(), 0, Err(Malformed)),
         ] {
-            let identity = Credential::of_header(&header).and_then(|one| one.authenticate(&state, now_ms));
+            let identity =
+                Credential::of_header(&header).and_then(|one| one.authenticate(&state, now_ms));
             assert_eq!(identity.map(|identity| identity.name), expected, "{header}");
         }
         assert!(Credential::Certificate(ROOT.into()).authenticate(&state, 0).is_err());

@@ -1,23 +1,28 @@
-//! Retries a registry request on the next node as long as the failure is caused by the node and not by the
-//! registry.
+//! Retries a registry request on the next node as long as the failure is caused by the node and not
+//! by the registry.
 
-use crate::api::images::{ImageAgent, agent_error};
-use crate::cluster::RpcResult;
+use std::collections::VecDeque;
+
 use dray_model::ids::NodeName;
 use dray_proto::internal::NodeImageEvent;
 use dray_proto::internal::node_image_event::Event;
 use dray_proto::internal::node_image_service_client::NodeImageServiceClient;
 use dray_proto::status::{Reason, root_cause};
 use futures::{Stream, stream};
-use std::collections::VecDeque;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
+use crate::api::images::{ImageAgent, agent_error};
+use crate::cluster::RpcResult;
+
 pub(super) type Client = NodeImageServiceClient<Channel>;
 
-/// Sends a container registry request through each node in turn, and returns the response from the first node
-/// that reaches the registry.
-pub(super) async fn first_response<T, F>(agents: Vec<ImageAgent>, call: impl Fn(Client) -> F) -> RpcResult<T>
+/// Sends a container registry request through each node in turn, and returns the response from the
+/// first node that reaches the registry.
+pub(super) async fn first_response<T, F>(
+    agents: Vec<ImageAgent>,
+    call: impl Fn(Client) -> F,
+) -> RpcResult<T>
 where
     F: Future<Output = RpcResult<T>>,
 {
@@ -32,8 +37,9 @@ where
     }
 }
 
-/// Streams the progress of a container image pull or push, each message paired with the node that performs
-/// it. If that node fails and the next one takes over, the stream reports this in a `Note` event.
+/// Streams the progress of a container image pull or push, each message paired with the node that
+/// performs it. If that node fails and the next one takes over, the stream reports this in a `Note`
+/// event.
 pub(super) fn progress<F>(
     agents: Vec<ImageAgent>,
     call: impl Fn(&NodeName, Client) -> F,
@@ -72,10 +78,17 @@ where
         };
         // Drop the advice after the semicolon: it only applies when no node is left.
         let cause = error.message().split(';').next().unwrap_or_default();
-        Ok(Some((node, NodeImageEvent { event: Some(Event::Note(format!("{cause}; trying {next}"))) })))
+        Ok(Some((
+            node,
+            NodeImageEvent { event: Some(Event::Note(format!("{cause}; trying {next}"))) },
+        )))
     }
 
-    async fn receive(&mut self, node: &NodeName, agent: Client) -> Result<Option<NodeImageEvent>, Status> {
+    async fn receive(
+        &mut self,
+        node: &NodeName,
+        agent: Client,
+    ) -> Result<Option<NodeImageEvent>, Status> {
         let mut open = match self.open.take() {
             Some(open) => open,
             None => (self.call)(node, agent).await?.into_inner(),
@@ -86,8 +99,8 @@ where
     }
 }
 
-/// Whether a registry request failed because of the node: it can't reach the container registry, or this
-/// scheduler can't reach the node.
+/// Whether a registry request failed because of the node: it can't reach the container registry, or
+/// this scheduler can't reach the node.
 fn is_node_failure(status: &Status) -> bool {
     Reason::of(status) == Some(Reason::RegistryUnreachable) || root_cause(status).is_some()
 }

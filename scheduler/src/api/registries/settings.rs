@@ -1,5 +1,5 @@
-//! Converts container registry settings to and from the key-value entries of a secret of kind `Registry`,
-//! validates them, and resolves mirrors. No I/O.
+//! Converts container registry settings to and from the key-value entries of a secret of kind
+//! `Registry`, validates them, and resolves mirrors. No I/O.
 
 use dray_model::image::{DEFAULT_REGISTRY, is_host, registry_name};
 use dray_model::secret::SecretEntries;
@@ -27,8 +27,12 @@ pub(super) fn entries(registry: &RegistrySettings) -> SecretEntries {
 
 /// Decodes container registry settings from a secret's key-value entries.
 pub(super) fn from_entries(host: &str, entries: &SecretEntries) -> RegistrySettings {
-    let text =
-        |key| entries.get(key).map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default();
+    let text = |key| {
+        entries
+            .get(key)
+            .map(|value| String::from_utf8_lossy(value).into_owned())
+            .unwrap_or_default()
+    };
     RegistrySettings {
         host: host.into(),
         username: text("username"),
@@ -46,20 +50,25 @@ pub(super) fn merged(own: &RegistrySettings, other: &RegistrySettings) -> Regist
     from_entries(&own.host, &entries(other).into_iter().chain(entries(own)).collect())
 }
 
-/// Returns those settings of the pseudo-registry `default` that apply to every container registry. Excludes
-/// credentials, which must never be sent to another host.
+/// Returns those settings of the pseudo-registry `default` that apply to every container registry.
+/// Excludes credentials, which must never be sent to another host.
 pub(super) fn shared_defaults(default: RegistrySettings) -> RegistrySettings {
     let RegistrySettings { host, authorities_pem, proxy, keys_pem, .. } = default;
     RegistrySettings { host, authorities_pem, proxy, keys_pem, ..RegistrySettings::default() }
 }
 
-/// Validates container registry settings. Certificates and keys are validated later, by the node that
-/// contacts the registry.
+/// Validates container registry settings. Certificates and keys are validated later, by the node
+/// that contacts the registry.
 pub(super) fn check(registry: &RegistrySettings) -> Result<(), ValidationError> {
     let reject = |field, problem| Err(ValidationError::field(field, problem));
     if registry.host == DEFAULT_REGISTRY {
-        let why = "`default` supports only a proxy, CA certificates and keys; specify a registry for other settings";
-        return if shared_defaults(registry.clone()) == *registry { Ok(()) } else { reject("host", why) };
+        let why = "`default` supports only a proxy, CA certificates and keys; specify a registry \
+                   for other settings";
+        return if shared_defaults(registry.clone()) == *registry {
+            Ok(())
+        } else {
+            reject("host", why)
+        };
     }
     if !is_host(&registry.host) {
         return reject(
@@ -92,8 +101,10 @@ pub(in crate::api) fn mirrors(repository: &Repository) -> Vec<(String, String)> 
 
 /// Removes the password and masks the credentials in the proxy URL, for display to users.
 pub(super) fn redacted(registry: RegistrySettings) -> RegistrySettings {
-    let proxy =
-        registry.proxy.rsplit_once('@').map_or(registry.proxy.clone(), |(_, host)| format!("***@{host}"));
+    let proxy = registry
+        .proxy
+        .rsplit_once('@')
+        .map_or(registry.proxy.clone(), |(_, host)| format!("***@{host}"));
     RegistrySettings { password: String::new(), proxy, ..registry }
 }
 
@@ -114,15 +125,23 @@ mod tests {
             keys_pem: "key".into(),
         };
         assert!(check(&full).is_ok() && from_entries("a.example", &entries(&full)) == full);
-        assert!(check(&RegistrySettings { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err());
         assert!(
-            check(&RegistrySettings { mirrors: vec!["https://m.example".into()], ..full.clone() }).is_err()
+            check(&RegistrySettings { host: DEFAULT_REGISTRY.into(), ..full.clone() }).is_err()
+        );
+        assert!(
+            check(&RegistrySettings { mirrors: vec!["https://m.example".into()], ..full.clone() })
+                .is_err()
         );
         let other = merged(&RegistrySettings::default(), &shared_defaults(full.clone()));
-        assert_eq!(entries(&other).into_keys().collect::<Vec<_>>(), ["authorities.pem", "keys.pem", "proxy"]);
+        assert_eq!(
+            entries(&other).into_keys().collect::<Vec<_>>(),
+            ["authorities.pem", "keys.pem", "proxy"]
+        );
         assert!(!format!("{full:?}").contains("hunter"));
         assert!(
-            entries(&redacted(full)).values().all(|value| !String::from_utf8_lossy(value).contains("hunter"))
+            entries(&redacted(full))
+                .values()
+                .all(|value| !String::from_utf8_lossy(value).contains("hunter"))
         );
         assert_eq!(mirrored("m.example/cache", "a/b"), ("m.example".into(), "cache/a/b".into()));
     }

@@ -1,7 +1,8 @@
 //! Talks to the running Caddy, through the agent of its node.
 
-use super::certificates::{self, ERROR_BYTES_MAX};
-use crate::nodes::agents::AgentChannels;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, bail};
 use dray_model::event::shorten;
 use dray_model::ingress::Certificate;
@@ -11,11 +12,12 @@ use dray_proto::v1::exec_request::Message as Input;
 use dray_proto::v1::exec_response::Message as Output;
 use dray_proto::v1::{ExecRequest, ExecStart, LogsRequest};
 use dray_scheduler_core::State;
-use std::collections::BTreeMap;
-use std::time::Duration;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tonic::transport::Channel;
+
+use super::certificates::{self, ERROR_BYTES_MAX};
+use crate::nodes::agents::AgentChannels;
 
 /// Where a section's certificate is while the section is validated. `/tmp` is a tmpfs.
 pub(super) const VALIDATED_PEM: &str = "/tmp/validated.pem";
@@ -43,12 +45,14 @@ impl Caddy {
     /// Returns why Caddy refuses a Caddyfile, if it does.
     pub(super) async fn validate(&self, caddyfile: &str, pem: &[u8]) -> Result<Option<String>> {
         let script = format!(
-            "umask 077; cat >{VALIDATED_PEM}; printf %s \"$0\" | caddy validate --adapter caddyfile --config -; \
-             code=$?; rm {VALIDATED_PEM}; exit $code"
+            "umask 077; cat >{VALIDATED_PEM}; printf %s \"$0\" | caddy validate --adapter \
+             caddyfile --config -; code=$?; rm {VALIDATED_PEM}; exit $code"
         );
         let command = ["sh", "-c", &script, caddyfile].map(String::from).into();
-        let start = ExecStart { task: self.task.clone(), command, stdin: true, ..Default::default() };
-        let inputs = [Input::Start(start), Input::Stdin(pem.to_vec().into()), Input::StdinClosed(true)];
+        let start =
+            ExecStart { task: self.task.clone(), command, stdin: true, ..Default::default() };
+        let inputs =
+            [Input::Start(start), Input::Stdin(pem.to_vec().into()), Input::StdinClosed(true)];
         // The end of the requests would end the command.
         let requests = tokio_stream::iter(inputs.map(|input| ExecRequest { message: Some(input) }))
             .chain(tokio_stream::pending());
@@ -67,14 +71,18 @@ impl Caddy {
             match stderr.lines().rev().find_map(|line| line.strip_prefix("Error: ")) {
                 Some(error) => Ok(Some(explain(error))),
                 None => {
-                    bail!("`caddy validate` failed: {}", explain(stderr.lines().last().unwrap_or_default()))
+                    bail!(
+                        "`caddy validate` failed: {}",
+                        explain(stderr.lines().last().unwrap_or_default())
+                    )
                 }
             }
         };
         timeout(CALL_TIMEOUT, run).await?
     }
 
-    /// Returns the certificate of each host that has one, or `None` if Caddy doesn't answer `status_path` yet.
+    /// Returns the certificate of each host that has one, or `None` if Caddy doesn't answer
+    /// `status_path` yet.
     pub(super) async fn inspect(
         &self,
         status_path: &str,
@@ -85,7 +93,8 @@ impl Caddy {
             status_path: status_path.into(),
             hosts: hosts.map(Into::into).collect(),
         };
-        let found = timeout(CALL_TIMEOUT, self.agent.clone().inspect_ingress(request)).await??.into_inner();
+        let found =
+            timeout(CALL_TIMEOUT, self.agent.clone().inspect_ingress(request)).await??.into_inner();
         let parsed = found
             .certificates
             .into_iter()
@@ -95,12 +104,17 @@ impl Caddy {
 
     /// Returns the latest lines of Caddy's log.
     pub(super) async fn log(&self) -> Result<String> {
-        let request =
-            LogsRequest { task: self.task.clone(), tail_lines: Some(LOG_LINES), ..Default::default() };
+        let request = LogsRequest {
+            task: self.task.clone(),
+            tail_lines: Some(LOG_LINES),
+            ..Default::default()
+        };
         let read = async {
             let mut responses = self.agent.clone().logs(request).await?.into_inner();
             let mut log = String::new();
-            while let Some(response) = responses.message().await?.filter(|_| log.len() < RESPONSE_BYTES_MAX) {
+            while let Some(response) =
+                responses.message().await?.filter(|_| log.len() < RESPONSE_BYTES_MAX)
+            {
                 log.extend(response.lines.iter().map(|line| String::from_utf8_lossy(&line.text)));
             }
             Ok(log)

@@ -1,38 +1,50 @@
 //! Reads certificates, and what Caddy's log says about obtaining them.
 
+use std::collections::BTreeMap;
+
 use dray_model::event::shorten;
 use dray_model::ingress::Certificate;
 use serde::Deserialize;
-use std::collections::BTreeMap;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 
 pub(super) const ERROR_BYTES_MAX: usize = 400;
 
-/// Re-encodes a user's certificates and key, so that Caddy's parser can't find others in them than [`names`].
+/// Re-encodes a user's certificates and key, so that Caddy's parser can't find others in them than
+/// [`names`].
 pub(super) fn bundle(chain: &[u8], key: &[u8]) -> Option<Vec<u8>> {
-    let chain = pem::parse_many(chain).ok()?.into_iter().filter(|block| block.tag() == "CERTIFICATE");
-    let is_key =
-        |block: &pem::Pem| ["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"].contains(&block.tag());
+    let chain =
+        pem::parse_many(chain).ok()?.into_iter().filter(|block| block.tag() == "CERTIFICATE");
+    let is_key = |block: &pem::Pem| {
+        ["PRIVATE KEY", "RSA PRIVATE KEY", "EC PRIVATE KEY"].contains(&block.tag())
+    };
     let blocks = chain.chain([pem::parse_many(key).ok()?.into_iter().find(is_key)?]);
     let blocks: Vec<_> = blocks.map(|block| pem::Pem::new(block.tag(), block.contents())).collect();
     Some(pem::encode_many(&blocks).into_bytes())
 }
 
-/// Returns the names for which Caddy would present the first certificate of a PEM file. `None` if one can't be
-/// decoded, or has a wildcard that no client accepts, but that Caddy would match.
+/// Returns the names for which Caddy would present the first certificate of a PEM file. `None` if
+/// one can't be decoded, or has a wildcard that no client accepts, but that Caddy would match.
 pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
     let (_, pem) = parse_x509_pem(pem).ok().filter(|(_, pem)| pem.label == "CERTIFICATE")?;
     let certificate = pem.parse_x509().ok()?;
-    let alternatives =
-        certificate.subject_alternative_name().ok()?.into_iter().flat_map(|names| &names.value.general_names);
+    let alternatives = certificate
+        .subject_alternative_name()
+        .ok()?
+        .into_iter()
+        .flat_map(|names| &names.value.general_names);
     let alternatives = alternatives.filter_map(|name| match name {
-        GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => Some(*name),
+        GeneralName::DNSName(name) | GeneralName::RFC822Name(name) | GeneralName::URI(name) => {
+            Some(*name)
+        }
         _ => None,
     });
     // Caddy decodes more string types than this parser does.
-    let common: Vec<_> =
-        certificate.subject().iter_common_name().map(|name| name.as_str().ok()).collect::<Option<_>>()?;
+    let common: Vec<_> = certificate
+        .subject()
+        .iter_common_name()
+        .map(|name| name.as_str().ok())
+        .collect::<Option<_>>()?;
     let mut names: Vec<_> = alternatives.chain(common).map(str::to_lowercase).collect();
     names.dedup();
     names.iter().all(|name| !name.strip_prefix("*.").unwrap_or(name).contains('*')).then_some(names)
@@ -41,15 +53,18 @@ pub(super) fn names(pem: &[u8]) -> Option<Vec<String>> {
 pub(super) fn describe(der: &[u8]) -> Option<Certificate> {
     let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
     let issuer = certificate.issuer();
-    let parts =
-        issuer.iter_organization().chain(issuer.iter_common_name()).filter_map(|part| part.as_str().ok());
+    let parts = issuer
+        .iter_organization()
+        .chain(issuer.iter_common_name())
+        .filter_map(|part| part.as_str().ok());
     let mut issuer = parts.collect::<Vec<_>>().join(" ");
     shorten(&mut issuer, 128);
     let expires_s = u64::try_from(certificate.validity().not_after.timestamp()).ok()?;
     Some(Certificate { issuer, expires_ms: expires_s.saturating_mul(1000) })
 }
 
-/// Returns the error of each host's latest certificate order in Caddy's log, or `None` if the order succeeded.
+/// Returns the error of each host's latest certificate order in Caddy's log, or `None` if the order
+/// succeeded.
 pub(super) fn orders(log: &str) -> BTreeMap<String, Option<String>> {
     #[derive(Deserialize)]
     struct Line {

@@ -1,6 +1,5 @@
 //! The content of the routes secret, and what a section may take of it.
 
-use super::certificates;
 use anyhow::{Result, bail, ensure};
 use dray_model::ingress::overlap;
 use dray_model::namespace;
@@ -8,6 +7,8 @@ use dray_model::secret::SecretEntries;
 use dray_model::validate::SECRET_BYTES_MAX;
 use dray_scheduler_core::State;
 use dray_scheduler_core::ingress::caddyfile::{self, Caddyfile};
+
+use super::certificates;
 
 /// What the sections and certificates may take of the routes secret.
 const BYTES_MAX: usize = SECRET_BYTES_MAX - (16 << 10);
@@ -29,7 +30,9 @@ pub(super) struct Routes {
 impl Routes {
     /// Copies a section from `old`, if it has a usable one.
     pub(super) fn keep(&mut self, state: &State, old: &Routes, name: &str) {
-        let Some(text) = old.file.0.get(name).filter(|text| caddyfile::has_its_backends(state, text)) else {
+        let Some(text) =
+            old.file.0.get(name).filter(|text| caddyfile::has_its_backends(state, text))
+        else {
             return;
         };
         self.pems.extend(old.pem_of(text).map(|(file, content)| (file.clone(), content.clone())));
@@ -51,14 +54,16 @@ impl Routes {
         next.file.0.insert(name.into(), text.into());
         next.pems.extend(pem.cloned());
         next.pems.retain(|file, _| next.file.0.values().any(|text| text.contains(file)));
-        let bytes =
-            next.file.render().len() + next.pems.values().map(|content| content.len() + 64).sum::<usize>();
+        let bytes = next.file.render().len()
+            + next.pems.values().map(|content| content.len() + 64).sum::<usize>();
         ensure!(
             bytes <= BYTES_MAX,
             "the ingress is full: its routes and certificates may take {} KiB",
             BYTES_MAX >> 10
         );
-        if let Some((owner, _)) = name.split_once('/').filter(|(owner, _)| *owner != namespace::DEFAULT) {
+        if let Some((owner, _)) =
+            name.split_once('/').filter(|(owner, _)| *owner != namespace::DEFAULT)
+        {
             ensure!(
                 next.bytes_of(owner) <= NAMESPACE_BYTES_MAX,
                 "a namespace's routes and certificates may take {} KiB",
@@ -76,20 +81,25 @@ impl Routes {
         Ok(Some(next))
     }
 
-    /// Returns the host of the section `victim` if Caddy would present another namespace's certificate for it, that of
-    /// the section `owner`, instead of obtaining its own.
+    /// Returns the host of the section `victim` if Caddy would present another namespace's
+    /// certificate for it, that of the section `owner`, instead of obtaining its own.
     fn shadowed<'a>(&self, owner: &str, victim: &'a str) -> Option<&'a str> {
         let (namespace, _) = owner.split_once('/')?;
         let (other, host) = victim.split_once('/')?;
-        let text =
-            self.file.0.get(victim).filter(|text| namespace != other && text.starts_with("https://"))?;
-        let (_, content) = self.pem_of(self.file.0.get(owner)?).filter(|_| self.pem_of(text).is_none())?;
+        let text = self
+            .file
+            .0
+            .get(victim)
+            .filter(|text| namespace != other && text.starts_with("https://"))?;
+        let (_, content) =
+            self.pem_of(self.file.0.get(owner)?).filter(|_| self.pem_of(text).is_none())?;
         certificates::names(content)?.iter().any(|name| overlap(name, host)).then_some(host)
     }
 
     fn bytes_of(&self, namespace: &str) -> usize {
         let own = self.file.0.iter().filter(|(name, _)| name.split('/').next() == Some(namespace));
-        own.map(|(_, text)| text.len() + self.pem_of(text).map_or(0, |(_, content)| content.len())).sum()
+        own.map(|(_, text)| text.len() + self.pem_of(text).map_or(0, |(_, content)| content.len()))
+            .sum()
     }
 
     fn pem_of(&self, section: &str) -> Option<(&String, &Vec<u8>)> {
@@ -106,7 +116,11 @@ mod tests {
             names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>(),
         )
         .unwrap();
-        certificates::bundle(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).unwrap()
+        certificates::bundle(
+            made.cert.pem().as_bytes(),
+            made.signing_key.serialize_pem().as_bytes(),
+        )
+        .unwrap()
     }
 
     #[test]
@@ -118,18 +132,25 @@ mod tests {
         );
         let shop = ("shop/www.shop.test", "https://www.shop.test", None);
         for (first, second) in [(&evil, &shop), (&shop, &evil)] {
-            let routes = Routes::default().with(first.0, first.1, first.2.as_ref()).unwrap().unwrap();
-            let refusal = routes.with(second.0, second.1, second.2.as_ref()).unwrap_err().to_string();
+            let routes =
+                Routes::default().with(first.0, first.1, first.2.as_ref()).unwrap().unwrap();
+            let refusal =
+                routes.with(second.0, second.1, second.2.as_ref()).unwrap_err().to_string();
             assert!(refusal.contains("another namespace"), "{refusal}");
         }
         assert_eq!(certificates::names(&pem(&["evil.test", "*.*.test"])), None);
-        assert!(Routes::default().with("evil/evil.test", &"x".repeat(SECTION_BYTES_MAX + 1), None).is_err());
+        assert!(
+            Routes::default()
+                .with("evil/evil.test", &"x".repeat(SECTION_BYTES_MAX + 1), None)
+                .is_err()
+        );
     }
 
     /// Go skips a block whose end has another label.
     #[test]
     fn caddy_reads_the_certificate_that_was_checked() {
-        let decoy = String::from_utf8(pem(&["evil.test"])).unwrap().replace("END CERTIFICATE", "END FOO");
+        let decoy =
+            String::from_utf8(pem(&["evil.test"])).unwrap().replace("END CERTIFICATE", "END FOO");
         let both = [decoy.into_bytes(), pem(&["shop.test"])].concat();
         assert_eq!(certificates::bundle(&both, &both), None);
     }

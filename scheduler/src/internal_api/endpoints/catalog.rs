@@ -1,35 +1,37 @@
-//! The catalog of all workloads ([`dray_model::catalog`]) that is sent to every node, with incremental
-//! updates.
+//! The catalog of all workloads ([`dray_model::catalog`]) that is sent to every node, with
+//! incremental updates.
 //!
-//! Each workload change gets a version number. A node at some version receives only later changes, so the
-//! cost of an update depends on the size of the change and the number of nodes.
+//! Each workload change gets a version number. A node at some version receives only later changes,
+//! so the cost of an update depends on the size of the change and the number of nodes.
 
-use crate::raft::ring::ChangeRing;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
 use dray_model::catalog::{CatalogChange, CatalogNode, Service, ServiceTask};
 use dray_model::ids::{TaskId, WorkloadName};
 use dray_model::{DesiredState, Task, TaskPhase, TaskStatus};
 use dray_scheduler_core::{Change, State};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
-/// Maximum number of tombstones for removed workloads in the service catalog. Beyond this, they are dropped
-/// and every node gets the full catalog again.
+use crate::raft::ring::ChangeRing;
+
+/// Maximum number of tombstones for removed workloads in the service catalog. Beyond this, they are
+/// dropped and every node gets the full catalog again.
 const TOMBSTONES_MAX: usize = 1000;
 
 /// A version of the service catalog (all workloads and their tasks), incremented on every change.
 pub(super) type CatalogVersion = u64;
 
-/// The service catalog that every node receives (all workloads, their tasks and their readiness), as of one
-/// Raft log index.
+/// The service catalog that every node receives (all workloads, their tasks and their readiness),
+/// as of one Raft log index.
 #[derive(Debug, Default)]
 pub(super) struct Catalog {
     index: u64,
     version: CatalogVersion,
-    /// Nodes whose version of the service catalog is older than this get the full catalog instead of
-    /// incremental changes.
+    /// Nodes whose version of the service catalog is older than this get the full catalog instead
+    /// of incremental changes.
     complete_since: CatalogVersion,
-    /// Each workload's service catalog entry, and the catalog version of its last change. `None` is the
-    /// tombstone of a removed workload.
+    /// Each workload's service catalog entry, and the catalog version of its last change. `None` is
+    /// the tombstone of a removed workload.
     services: BTreeMap<WorkloadName, (CatalogVersion, Option<Service>)>,
     /// Workload names indexed by the service catalog version of their last change.
     changed: BTreeMap<CatalogVersion, WorkloadName>,
@@ -38,8 +40,8 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// Updates the service catalog from the cluster state changes since the last call. Returns whether the
-    /// catalog changed.
+    /// Updates the service catalog from the cluster state changes since the last call. Returns
+    /// whether the catalog changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> bool {
         let before = self.version;
         let changes = ring.after(self.index).ok();
@@ -73,12 +75,17 @@ impl Catalog {
         for name in touched {
             self.put(service(state, &name), name);
         }
-        debug_assert!(self.services.iter().all(|(name, (_, known))| *known == service(state, name)));
+        debug_assert!(
+            self.services.iter().all(|(name, (_, known))| *known == service(state, name))
+        );
         if has_new_nodes {
             let node = |node: &dray_model::Node| {
                 let can = &node.info.capabilities;
-                let known =
-                    CatalogNode { ip: node.overlay_ip, public_key: can.public_key.clone(), mtu: can.mtu };
+                let known = CatalogNode {
+                    ip: node.overlay_ip,
+                    public_key: can.public_key.clone(),
+                    mtu: can.mtu,
+                };
                 (node.info.underlay_ip, known)
             };
             self.put_nodes(state.nodes().values().map(node).collect());
@@ -86,11 +93,14 @@ impl Catalog {
         self.version != before
     }
 
-    /// Applies one task's change to the service catalog without scanning the workload's other tasks. Returns
-    /// `false` if the workload's whole catalog entry must be rebuilt.
+    /// Applies one task's change to the service catalog without scanning the workload's other
+    /// tasks. Returns `false` if the workload's whole catalog entry must be rebuilt.
     fn put_member(&mut self, state: &State, id: &TaskId) -> bool {
-        let is_independent = state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
-        let Some((_, Some(service))) = self.services.get_mut(&id.workload).filter(|_| is_independent) else {
+        let is_independent =
+            state.workload(&id.workload).is_some_and(|one| !one.spec.unready_fallback);
+        let Some((_, Some(service))) =
+            self.services.get_mut(&id.workload).filter(|_| is_independent)
+        else {
             return false;
         };
         let new = state.task(id).map(|task| member(task, is_ready(state, task)));
@@ -104,7 +114,8 @@ impl Catalog {
         true
     }
 
-    /// Marks a workload as changed in a new version of the service catalog, and returns its catalog entry.
+    /// Marks a workload as changed in a new version of the service catalog, and returns its catalog
+    /// entry.
     fn mark_changed(&mut self, name: WorkloadName) -> &mut Option<Service> {
         self.version += 1;
         let (version, service) = self.services.entry(name.clone()).or_default();
@@ -121,7 +132,8 @@ impl Catalog {
         let is_removal = service.is_none();
         *self.mark_changed(name) = service;
         if is_removal
-            && self.services.values().filter(|(_, service)| service.is_none()).count() > TOMBSTONES_MAX
+            && self.services.values().filter(|(_, service)| service.is_none()).count()
+                > TOMBSTONES_MAX
         {
             self.services.retain(|_, (_, service)| service.is_some());
             self.changed.retain(|_, name| self.services.contains_key(name));
@@ -136,18 +148,22 @@ impl Catalog {
         }
     }
 
-    /// Returns the changes to the service catalog since version `read`, or `None` if there are none, and
-    /// advances `read` to the current version.
+    /// Returns the changes to the service catalog since version `read`, or `None` if there are
+    /// none, and advances `read` to the current version.
     pub(super) fn since(&self, read: &mut Option<CatalogVersion>) -> Option<CatalogChange> {
         let known = read.replace(self.version).filter(|known| *known >= self.complete_since);
         if known == Some(self.version) {
             return None;
         }
-        let changed = self.changed.range(known.map_or(0, |known| known + 1)..).map(|(_, name)| name);
-        let service = |name: &WorkloadName| Some((name.clone(), self.services.get(name)?.1.clone()));
+        let changed =
+            self.changed.range(known.map_or(0, |known| known + 1)..).map(|(_, name)| name);
+        let service =
+            |name: &WorkloadName| Some((name.clone(), self.services.get(name)?.1.clone()));
         let is_full = known.is_none();
-        let services =
-            changed.filter_map(service).filter(|(_, service)| !is_full || service.is_some()).collect();
+        let services = changed
+            .filter_map(service)
+            .filter(|(_, service)| !is_full || service.is_some())
+            .collect();
         let nodes = known.is_none_or(|known| known < self.nodes.0).then(|| self.nodes.1.clone());
         Some(CatalogChange { is_full, has_more: false, services, nodes })
     }
@@ -159,8 +175,9 @@ fn service(state: &State, name: &WorkloadName) -> Option<Service> {
     let falls_back =
         workload.spec.unready_fallback && !state.tasks_of(name).any(|task| is_ready(state, task));
     let slot = |task: &Task| {
-        let runs =
-            task.observed.phase == TaskPhase::Running && task.desired == DesiredState::Run && !task.paused;
+        let runs = task.observed.phase == TaskPhase::Running
+            && task.desired == DesiredState::Run
+            && !task.paused;
         (task.id.slot, member(task, if falls_back { runs } else { is_ready(state, task) }))
     };
     Some(Service {
@@ -181,21 +198,25 @@ fn member(task: &Task, ready: bool) -> ServiceTask {
     }
 }
 
-/// A workload's only task keeps its clients while its node is lost, because it may still be running.
+/// A workload's only task keeps its clients while its node is lost, because it may still be
+/// running.
 fn is_ready(state: &State, task: &Task) -> bool {
-    let is_alone = || state.workload(&task.id.workload).is_some_and(|workload| workload.wanted() == 1);
-    let may_serve = task.observed.phase == TaskPhase::Unknown && !task.observed.unready && is_alone();
+    let is_alone =
+        || state.workload(&task.id.workload).is_some_and(|workload| workload.wanted() == 1);
+    let may_serve =
+        task.observed.phase == TaskPhase::Unknown && !task.observed.unready && is_alone();
 
     (task.observed.is_ready() || may_serve)
         && (!state.is_isolated(task) || is_alone())
         && task.desired == DesiredState::Run
 }
 
-/// Returns whether a task has no container that could still hold connections. A task on a lost node may still
-/// have one.
+/// Returns whether a task has no container that could still hold connections. A task on a lost node
+/// may still have one.
 fn is_gone(task: &TaskStatus) -> bool {
     match task.phase {
-        // A container that exited and is restarting on the same node has closed its connections properly.
+        // A container that exited and is restarting on the same node has closed its connections
+        // properly.
         TaskPhase::Pending | TaskPhase::Preparing => task.last_exit.is_none(),
         TaskPhase::Exited | TaskPhase::Failed | TaskPhase::Stopped => true,
         TaskPhase::Running | TaskPhase::BackOff | TaskPhase::Stopping | TaskPhase::Unknown => false,

@@ -1,11 +1,13 @@
 //! An index from IP address to node, derived from the cluster state and updated incrementally.
 
-use crate::raft::ring::ChangeRing;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
 use dray_model::endpoints::EndpointUpdate;
 use dray_model::{LogPosition, NodeName, TaskPhase};
 use dray_scheduler_core::{Change, State};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+
+use crate::raft::ring::ChangeRing;
 
 /// An overlay IP address, and the underlay address of the node that hosts it.
 type Location = (Ipv4Addr, Ipv4Addr);
@@ -17,20 +19,26 @@ pub(super) struct EndpointMap {
     position: Option<LogPosition>,
     /// Maps each overlay address to the underlay address of its node.
     nodes: BTreeMap<Ipv4Addr, Ipv4Addr>,
-    /// The last known overlay and underlay address of each task and node. Needed to find the address of a
-    /// removed task or node, which the cluster state no longer contains.
+    /// The last known overlay and underlay address of each task and node. Needed to find the
+    /// address of a removed task or node, which the cluster state no longer contains.
     locations: BTreeMap<Change, Location>,
 }
 
 impl EndpointMap {
     /// Returns which node hosts each of the given overlay IP addresses.
     pub(super) fn look_up(&self, addresses: BTreeSet<Ipv4Addr>) -> EndpointUpdate {
-        let nodes = addresses.into_iter().map(|address| (address, self.nodes.get(&address).copied()));
-        EndpointUpdate { index: self.index, position: self.position, nodes: nodes.collect(), catalog: None }
+        let nodes =
+            addresses.into_iter().map(|address| (address, self.nodes.get(&address).copied()));
+        EndpointUpdate {
+            index: self.index,
+            position: self.position,
+            nodes: nodes.collect(),
+            catalog: None,
+        }
     }
 
-    /// Applies the cluster state changes since the last call. Returns the overlay IP addresses whose node has
-    /// changed.
+    /// Applies the cluster state changes since the last call. Returns the overlay IP addresses
+    /// whose node has changed.
     pub(super) fn catch_up(&mut self, state: &State, ring: &ChangeRing) -> BTreeSet<Ipv4Addr> {
         let changed = match ring.after(self.index) {
             Ok(changes) => changes.into_iter().cloned().collect(),
@@ -43,7 +51,9 @@ impl EndpointMap {
                 && self.locations.get(&change) != location.as_ref()
             {
                 // A node's tasks change location with the node.
-                present.extend(tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))));
+                present.extend(
+                    tasks_on(state, name).map(|task| (task.clone(), location_of(state, &task))),
+                );
             } else if !matches!(change, Change::Task(_)) {
                 continue;
             }
@@ -54,17 +64,17 @@ impl EndpointMap {
         self.replace(present)
     }
 
-    /// Returns every task and node that is in the cluster state, or whose address is still in this endpoint
-    /// map.
+    /// Returns every task and node that is in the cluster state, or whose address is still in this
+    /// endpoint map.
     fn everything(&self, state: &State) -> BTreeSet<Change> {
         let tasks = state.tasks().keys().cloned().map(Change::Task);
         let nodes = state.nodes().keys().cloned().map(Change::Node);
         self.locations.keys().cloned().chain(tasks).chain(nodes).collect()
     }
 
-    /// Updates the addresses of some tasks and nodes, and returns the overlay IP addresses whose node has
-    /// changed. Removes all old entries first, because an address may have passed from one task or node to
-    /// another.
+    /// Updates the addresses of some tasks and nodes, and returns the overlay IP addresses whose
+    /// node has changed. Removes all old entries first, because an address may have passed from one
+    /// task or node to another.
     fn replace(&mut self, present: BTreeMap<Change, Option<Location>>) -> BTreeSet<Ipv4Addr> {
         let mut before: BTreeMap<Ipv4Addr, Option<Ipv4Addr>> = BTreeMap::new();
         for object in present.keys() {
@@ -78,7 +88,8 @@ impl EndpointMap {
             self.nodes.insert(address, node);
             self.locations.insert(object, (address, node));
         }
-        let moved = before.into_iter().filter(|(address, node)| self.nodes.get(address) != node.as_ref());
+        let moved =
+            before.into_iter().filter(|(address, node)| self.nodes.get(address) != node.as_ref());
         moved.map(|(address, _)| address).collect()
     }
 }
@@ -87,8 +98,8 @@ fn tasks_on<'a>(state: &'a State, node: &NodeName) -> impl Iterator<Item = Chang
     state.tasks_on(node).map(|task| Change::Task(task.id.clone()))
 }
 
-/// Returns the overlay IP address of a task or node, and the underlay address of the node that hosts it.
-/// Stopped and unscheduled tasks have none.
+/// Returns the overlay IP address of a task or node, and the underlay address of the node that
+/// hosts it. Stopped and unscheduled tasks have none.
 fn location_of(state: &State, object: &Change) -> Option<Location> {
     match object {
         Change::Task(id) => {
@@ -139,7 +150,8 @@ mod tests {
         for (old, new) in [("a-0", "b-0"), ("b-0", "a-0")] {
             let mut map = EndpointMap::default();
             map.replace([(task(old), Some((ADDRESS, NODE_1)))].into());
-            let moved = map.replace([(task(old), None), (task(new), Some((ADDRESS, NODE_2)))].into());
+            let moved =
+                map.replace([(task(old), None), (task(new), Some((ADDRESS, NODE_2)))].into());
             assert_eq!(moved, [ADDRESS].into());
             assert_eq!(map.look_up([ADDRESS].into()).nodes, [(ADDRESS, Some(NODE_2))].into());
             assert_eq!(map.replace([(task(new), None)].into()), [ADDRESS].into());

@@ -1,34 +1,37 @@
 //! Tracks which nodes subscribe to which IP addresses, and the updates pending for each node.
 //!
-//! Only the latest location of an address matters, so pending updates are a set of addresses. The memory used
-//! for a slow node is therefore bounded by the size of its subscription.
+//! Only the latest location of an address matters, so pending updates are a set of addresses. The
+//! memory used for a slow node is therefore bounded by the size of its subscription.
 
-use dray_model::NodeName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+
+use dray_model::NodeName;
 use tokio::sync::Notify;
 
-/// Maximum number of IP addresses whose location (hosting node) one node may subscribe to: a quarter of the
-/// largest cluster's addresses.
+/// Maximum number of IP addresses whose location (hosting node) one node may subscribe to: a
+/// quarter of the largest cluster's addresses.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 16_384;
 
-/// Identifies the gRPC stream on which one node receives endpoint locations (which node hosts which IP
-/// address).
+/// Identifies the gRPC stream on which one node receives endpoint locations (which node hosts which
+/// IP address).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct StreamId(u64);
 
 /// A node tried to subscribe to the locations of more than `SUBSCRIPTIONS_MAX` IP addresses.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{node} cannot subscribe to {requested} addresses: the limit is {SUBSCRIPTIONS_MAX}; unsubscribe from unused addresses"
+    "{node} cannot subscribe to {requested} addresses: the limit is {SUBSCRIPTIONS_MAX}; \
+     unsubscribe from unused addresses"
 )]
 pub(super) struct TooManySubscriptions {
     node: NodeName,
     requested: usize,
 }
 
-/// All streams on which nodes receive endpoint locations, indexed by node and by subscribed IP address.
+/// All streams on which nodes receive endpoint locations, indexed by node and by subscribed IP
+/// address.
 #[derive(Debug, Default)]
 pub(super) struct Subscribers {
     /// The ID for the next stream of endpoint locations that a node opens.
@@ -42,10 +45,11 @@ pub(super) struct Subscribers {
 struct Subscriber {
     node: NodeName,
     addresses: BTreeSet<Ipv4Addr>,
-    /// The subscribed IP addresses whose location (hosting node) has yet to be sent to the subscriber.
+    /// The subscribed IP addresses whose location (hosting node) has yet to be sent to the
+    /// subscriber.
     pending: BTreeSet<Ipv4Addr>,
-    /// Notified when a subscribed IP address has a location update to send, and when the subscriber's stream
-    /// ends.
+    /// Notified when a subscribed IP address has a location update to send, and when the
+    /// subscriber's stream ends.
     wake: Arc<Notify>,
 }
 
@@ -82,8 +86,8 @@ impl Subscribers {
         subscriber.wake.notify_one();
     }
 
-    /// Subscribes a node's stream to IP addresses. Which node hosts each address is sent now, and again
-    /// whenever the address moves.
+    /// Subscribes a node's stream to IP addresses. Which node hosts each address is sent now, and
+    /// again whenever the address moves.
     ///
     /// # Errors
     /// Fails without changing anything if the subscription limit would be exceeded.
@@ -127,8 +131,8 @@ impl Subscribers {
         }
     }
 
-    /// Queues an update for every node that subscribes to one of these IP addresses, whose hosting node has
-    /// changed.
+    /// Queues an update for every node that subscribes to one of these IP addresses, whose hosting
+    /// node has changed.
     pub(super) fn moved(&mut self, addresses: &BTreeSet<Ipv4Addr>) {
         for address in addresses {
             for stream in self.by_address.get(address).into_iter().flatten() {
@@ -139,8 +143,8 @@ impl Subscribers {
         }
     }
 
-    /// Takes the IP addresses whose location has yet to be sent on a node's stream. Returns `None` if the
-    /// stream is closed.
+    /// Takes the IP addresses whose location has yet to be sent on a node's stream. Returns `None`
+    /// if the stream is closed.
     pub(super) fn take_pending(&mut self, stream: StreamId) -> Option<BTreeSet<Ipv4Addr>> {
         self.streams.get_mut(&stream).map(|subscriber| std::mem::take(&mut subscriber.pending))
     }
@@ -195,7 +199,9 @@ mod tests {
         assert_eq!(followers.take_pending(second), Some(addresses([2])));
         followers.close(second);
         assert!(
-            followers.streams.is_empty() && followers.by_node.is_empty() && followers.by_address.is_empty()
+            followers.streams.is_empty()
+                && followers.by_node.is_empty()
+                && followers.by_address.is_empty()
         );
     }
 

@@ -1,27 +1,33 @@
-//! Decides whether a node agent may receive assignments from this scheduler, which is unsafe if its Raft log
-//! has lost entries. See [`dray_scheduler_core::admission`].
+//! Decides whether a node agent may receive assignments from this scheduler, which is unsafe if its
+//! Raft log has lost entries. See [`dray_scheduler_core::admission`].
 
-use super::SessionService;
-use crate::api::error::refusal_status;
-use crate::raft::error::ReadError;
+use std::time::Duration;
+
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_proto::status::Reason;
 use dray_scheduler_core::apply::plan_record_held_node;
 use dray_scheduler_core::state::HeldNode;
 use dray_scheduler_core::{Op, Refusal};
-use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
 
-/// How long a node agent is kept waiting while a new leader collects the Raft log positions that the other
-/// nodes have seen, to check that its log has lost no entries. Longer than the agent's retry delay, and
-/// shorter than its timeout.
+use super::SessionService;
+use crate::api::error::refusal_status;
+use crate::raft::error::ReadError;
+
+/// How long a node agent is kept waiting while a new leader collects the Raft log positions that
+/// the other nodes have seen, to check that its log has lost no entries. Longer than the agent's
+/// retry delay, and shorter than its timeout.
 const ADMISSION_WAIT: Duration = Duration::from_millis(1_500);
 
 impl SessionService {
-    /// Admits a node agent's session. Succeeds once this scheduler is the Raft leader, is ready to serve
-    /// agents, and its Raft log contains the position that the node has `seen`.
-    pub(super) async fn admit(&self, node: &NodeName, seen: Option<LogPosition>) -> Result<(), Status> {
+    /// Admits a node agent's session. Succeeds once this scheduler is the Raft leader, is ready to
+    /// serve agents, and its Raft log contains the position that the node has `seen`.
+    pub(super) async fn admit(
+        &self,
+        node: &NodeName,
+        seen: Option<LogPosition>,
+    ) -> Result<(), Status> {
         let handle = self.cluster.handle();
         let check = || handle.view(|state| state.identity().check_contains(seen.as_ref()));
         match check() {
@@ -34,8 +40,8 @@ impl SessionService {
         let term = handle.status().term;
         let is_on_hold = || handle.view(|state| state.identity().is_on_hold());
         if let Err(mismatch @ LogMismatch::Behind { seen }) = check() {
-            // Spawn a task, so that a node that cancels its RPC can't cause a hold without its position being
-            // recorded.
+            // Spawn a task, so that a node that cancels its RPC can't cause a hold without its
+            // position being recorded.
             let holding = tokio::spawn(self.clone().hold_for(node.clone(), seen, term));
             holding.await.map_err(|error| Status::internal(error.to_string()))??;
             return Err(if is_on_hold() {
@@ -50,22 +56,32 @@ impl SessionService {
         }
         let serving = timeout(ADMISSION_WAIT, self.sessions.until_serving()).await;
         serving.map_err(|_| {
-            Status::unavailable("the new leader is waiting for the other nodes to report their log positions, to check that its Raft log is complete")
+            Status::unavailable(
+                "the new leader is waiting for the other nodes to report their log positions, to \
+                 check that its Raft log is complete",
+            )
         })
     }
 
     /// Records a node's report in the log, if the cluster is on hold.
-    pub(super) async fn record_held_node(&self, node: &NodeName, report: HeldNode) -> Result<(), Status> {
-        if let Some(op) = self.cluster.handle().view(|state| plan_record_held_node(state, node, report)) {
+    pub(super) async fn record_held_node(
+        &self,
+        node: &NodeName,
+        report: HeldNode,
+    ) -> Result<(), Status> {
+        if let Some(op) =
+            self.cluster.handle().view(|state| plan_record_held_node(state, node, report))
+        {
             self.cluster.propose_as_leader(op).await?;
         }
         Ok(())
     }
 
-    /// Puts the cluster on hold (blocks all changes), because a node has seen a later Raft log position than
-    /// the leader has, so the log must have lost entries.
+    /// Puts the cluster on hold (blocks all changes), because a node has seen a later Raft log
+    /// position than the leader has, so the log must have lost entries.
     async fn hold_for(self, node: NodeName, seen: LogPosition, term: u64) -> Result<(), Status> {
-        // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost entries.
+        // Confirm leadership first: a deposed leader also lags, and must not mistake that for lost
+        // entries.
         self.cluster.local_read_index().await?;
         let is_known = self
             .cluster
@@ -77,7 +93,11 @@ impl SessionService {
         let op = Op::HoldCluster { node: node.clone(), seen };
         self.cluster.propose_as_leader(op).await?;
         self.sessions.admission().record_response(term, &node);
-        tracing::error!(%node, "the cluster is on hold: {}; see docs/recovery.md", LogMismatch::Behind { seen });
+        tracing::error!(
+            %node,
+            "the cluster is on hold: {}; see docs/recovery.md",
+            LogMismatch::Behind { seen }
+        );
         Ok(())
     }
 

@@ -1,14 +1,8 @@
-//! The leader's event loop for one node agent's session, which runs until the agent or the scheduler
-//! disconnects.
+//! The leader's event loop for one node agent's session, which runs until the agent or the
+//! scheduler disconnects.
 
-use super::SessionService;
-use super::reports::PendingReports;
-use crate::api::error::invalid;
-use crate::cluster::Cluster;
-use crate::cluster::trust::Renewer;
-use crate::nodes::session_registry::{SessionRegistry, SessionSignals};
-use crate::nodes::transfers::ProgressTracker;
-use crate::raft::error::ProposeError;
+use std::time::Duration;
+
 use dray_model::NodeName;
 use dray_model::assignment::Assignment;
 use dray_proto::convert::{histories_to_wire, report_from_wire};
@@ -19,46 +13,56 @@ use dray_scheduler_core::liveness::HeartbeatAction;
 use dray_scheduler_core::{ClusterVersion, Reply, State};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tonic::{Status, Streaming};
 use wire::agent_message::Message::{CatalogApplied, Heartbeat, Hello, Progress, Report, Usage};
 use wire::scheduler_message::Message;
 
+use super::SessionService;
+use super::reports::PendingReports;
+use crate::api::error::invalid;
+use crate::cluster::Cluster;
+use crate::cluster::trust::Renewer;
+use crate::nodes::session_registry::{SessionRegistry, SessionSignals};
+use crate::nodes::transfers::ProgressTracker;
+use crate::raft::error::ProposeError;
+
 /// The messages are boxed, because even an empty channel has room for 32 of them.
 type ResponseSender = mpsc::Sender<Result<Box<Message>, Status>>;
 
-/// Interval for recomputing a node's assignment while the node lacks a container image. This polls because a
-/// change in which nodes hold the image, and can supply it, triggers no notification.
+/// Interval for recomputing a node's assignment while the node lacks a container image. This polls
+/// because a change in which nodes hold the image, and can supply it, triggers no notification.
 const IMAGE_SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of in-flight Raft proposals that carry one node's status reports, including urgent ones.
+/// Maximum number of in-flight Raft proposals that carry one node's status reports, including
+/// urgent ones.
 const PROPOSALS_MAX: usize = 16;
 
 /// The state of one agent session.
 pub(super) struct ActiveSession {
     name: NodeName,
     session: u64,
-    /// The cluster version when the node agent opened this session. The agent must reconnect when the version
-    /// rises, because under an older version parts of its `Hello` message may have been ignored.
+    /// The cluster version when the node agent opened this session. The agent must reconnect when
+    /// the version rises, because under an older version parts of its `Hello` message may have been
+    /// ignored.
     cluster_version: ClusterVersion,
     cluster: Cluster,
     sessions: SessionRegistry,
     transfers: ProgressTracker,
     queue: ResponseSender,
-    /// The assignment (everything that the node must run and know) last sent to the agent. `None` until the
-    /// first full assignment is sent.
+    /// The assignment (everything that the node must run and know) last sent to the agent. `None`
+    /// until the first full assignment is sent.
     sent: Option<Assignment>,
     /// Whether the node agent has yet to fetch a container image that it needs.
     lacks_images: bool,
     pending_reports: PendingReports,
     /// In-flight Raft proposals that carry this node's status reports.
     proposals: FuturesUnordered<BoxFuture<'static, Result<Reply, ProposeError>>>,
-    /// The node's heartbeat that can't be acknowledged until a Raft quorum has confirmed that this scheduler
-    /// is still the leader.
+    /// The node's heartbeat that can't be acknowledged until a Raft quorum has confirmed that this
+    /// scheduler is still the leader.
     confirming: FuturesUnordered<BoxFuture<'static, Option<u64>>>,
-    /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must precede its
-    /// acknowledgment hasn't started.
+    /// Sequence number of the node's latest heartbeat, if the Raft leadership check that must
+    /// precede its acknowledgment hasn't started.
     unconfirmed: Option<u64>,
     renewer: Renewer,
 }
@@ -98,7 +102,11 @@ impl ActiveSession {
         signals: SessionSignals,
     ) {
         let ended = self.serve(messages, signals).await;
-        tracing::info!(node = %self.name, reason = ended.as_ref().map(Status::message), "agent detached");
+        tracing::info!(
+            node = %self.name,
+            reason = ended.as_ref().map(Status::message),
+            "agent detached"
+        );
         if let Some(status) = ended {
             // Sending fails only if the agent has disconnected.
             let _ = self.queue.send(Err(status)).await;
@@ -115,13 +123,15 @@ impl ActiveSession {
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let queue = self.queue.clone();
-            // Cancel safe: only the first arm could lose data, and tonic buffers a partially read message.
+            // Cancel safe: only the first arm could lose data, and tonic buffers a partially read
+            // message.
             tokio::select! {
                 message = messages.message() => match message {
                     Ok(Some(message)) => if let Err(status) = self.handle_message(message) { return Some(status) },
                     Ok(None) | Err(_) => return None,
                 },
-                // A report may be lost, so end the session: the agent reports everything when it reconnects.
+                // A report may be lost, so end the session: the agent reports everything when it
+                // reconnects.
                 Some(result) = self.proposals.next() => if let Err(error) = result { return Some(error.into()) },
                 Some(confirmed) = self.confirming.next() => self.acknowledge(confirmed),
                 () = signals.changed.notified(), if !changed => changed = true,
@@ -148,7 +158,8 @@ impl ActiveSession {
                 return Err(self.superseded());
             }
             Some(Heartbeat(wire::Heartbeat { sequence, generation, is_unanswered })) => {
-                let heartbeat = dray_scheduler_core::liveness::Heartbeat { generation, is_unanswered };
+                let heartbeat =
+                    dray_scheduler_core::liveness::Heartbeat { generation, is_unanswered };
                 match self.sessions.heartbeat(&self.name, self.session, heartbeat) {
                     HeartbeatAction::Acknowledge => self.unconfirmed = Some(sequence),
                     HeartbeatAction::Close => return Err(self.superseded()),
@@ -167,7 +178,8 @@ impl ActiveSession {
     fn record_catalog_index(&self, applied: wire::CatalogApplied) {
         self.sessions.record_catalog_index(&self.name, applied.index);
         if applied.wants_confirmation {
-            let index = self.cluster.handle().view(|state| self.sessions.confirmed_catalog_index(state));
+            let index =
+                self.cluster.handle().view(|state| self.sessions.confirmed_catalog_index(state));
             // If the queue is full, the node asks again.
             self.try_send(Message::CatalogConfirmed(index));
         }
@@ -183,13 +195,16 @@ impl ActiveSession {
         Ok(())
     }
 
-    /// Records the node's resource usage, and sends the node the usage histories of tasks that migrated to
-    /// it.
+    /// Records the node's resource usage, and sends the node the usage histories of tasks that
+    /// migrated to it.
     fn record_usage(&self, report: &wire::UsageReport) {
         let handle = self.cluster.handle();
-        let (own, now_ms) = handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
-        // Ignore a report with far more entries than the node has tasks, to bound memory and CPU use.
-        let entries = report.tasks.len().max(report.histories.as_ref().map_or(0, |all| all.tasks.len()));
+        let (own, now_ms) =
+            handle.view(|state| (state.usage(&self.name).tasks.len(), handle.now_ms(state)));
+        // Ignore a report with far more entries than the node has tasks, to bound memory and CPU
+        // use.
+        let entries =
+            report.tasks.len().max(report.histories.as_ref().map_or(0, |all| all.tasks.len()));
         if entries > 2 * own + 1000 {
             return;
         }
@@ -198,14 +213,14 @@ impl ActiveSession {
             state.node(&self.name).map(|node| metrics.record(state, node, report, now_ms))
         });
         if let Some(arrived) = arrived.filter(|arrived| !arrived.tasks.is_empty()) {
-            // Best effort: if the histories are dropped, the next leader just has less history for these
-            // tasks.
+            // Best effort: if the histories are dropped, the next leader just has less history for
+            // these tasks.
             self.try_send(Message::Histories(histories_to_wire(&arrived)));
         }
     }
 
-    /// Records a migration's transfer progress, if the reporting node is responsible for it: the migration's
-    /// source, or its target during post-copy.
+    /// Records a migration's transfer progress, if the reporting node is responsible for it: the
+    /// migration's source, or its target during post-copy.
     fn record_progress(&self, progress: wire::TransferProgress) -> Result<(), Status> {
         for progress in progress.migrations {
             let (id, progress) = progress.try_into()?;
@@ -222,11 +237,13 @@ impl ActiveSession {
         Ok(())
     }
 
-    /// Returns the error that makes the agent reattach: the leader changed, the node was declared lost, the
-    /// agent opened a newer session, or the cluster version rose.
+    /// Returns the error that makes the agent reattach: the leader changed, the node was declared
+    /// lost, the agent opened a newer session, or the cluster version rose.
     fn superseded(&self) -> Status {
         if self.cluster.handle().status().is_leader {
-            Status::aborted("the node agent's session with the leader has ended; the agent must reconnect")
+            Status::aborted(
+                "the node agent's session with the leader has ended; the agent must reconnect",
+            )
         } else {
             self.cluster.not_leader()
         }
@@ -239,8 +256,8 @@ impl ActiveSession {
         let in_flight = !self.proposals.is_empty();
         let Some(mut op) = self.pending_reports.take(in_flight) else { return };
         self.cluster.handle().view(|state| drop_foreign(state, &mut op));
-        // Skip a redundant report only if no proposal is in flight, since that proposal may still change the
-        // state.
+        // Skip a redundant report only if no proposal is in flight, since that proposal may still
+        // change the state.
         if !in_flight && self.cluster.handle().view(|state| is_redundant(state, &op)) {
             return;
         }
@@ -248,9 +265,9 @@ impl ActiveSession {
         self.proposals.push(Box::pin(async move { cluster.propose_as_leader(op).await }));
     }
 
-    /// Asks a Raft quorum to confirm that this scheduler is still the leader, so that the node's latest
-    /// heartbeat can be acknowledged. The check starts after that heartbeat's arrival, and only one is in
-    /// flight at a time.
+    /// Asks a Raft quorum to confirm that this scheduler is still the leader, so that the node's
+    /// latest heartbeat can be acknowledged. The check starts after that heartbeat's arrival, and
+    /// only one is in flight at a time.
     fn confirm(&mut self) {
         if !self.confirming.is_empty() {
             return;
@@ -265,9 +282,9 @@ impl ActiveSession {
         }
     }
 
-    /// Acknowledges a node's heartbeat once a Raft quorum has confirmed this scheduler's leadership. If that
-    /// failed or the send queue is full, sends nothing. That is always safe: the node's lease just isn't
-    /// renewed.
+    /// Acknowledges a node's heartbeat once a Raft quorum has confirmed this scheduler's
+    /// leadership. If that failed or the send queue is full, sends nothing. That is always safe:
+    /// the node's lease just isn't renewed.
     fn acknowledge(&self, confirmed: Option<u64>) {
         if let Some(sequence) = confirmed {
             self.try_send(Message::HeartbeatAck(wire::HeartbeatAck { sequence }));
@@ -279,8 +296,8 @@ impl ActiveSession {
         let _ = self.queue.try_send(Ok(message.into()));
     }
 
-    /// Returns the next message with the node's assignment (everything that it must run and know): the full
-    /// assignment first, then diffs. `None` if nothing changed.
+    /// Returns the next message with the node's assignment (everything that it must run and know):
+    /// the full assignment first, then diffs. `None` if nothing changed.
     fn next_assignment(&mut self) -> Option<Message> {
         let checkpoint_assignments = self.sessions.checkpoint_assignments();
         let (next, diff, lacks_images) = self.cluster.handle().view(|state| {

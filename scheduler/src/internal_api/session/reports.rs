@@ -1,7 +1,7 @@
 //! Batches a node agent's status reports into Raft commands.
 //!
-//! While one of a node's commands is in flight, further reports are batched, so a busy node costs few log
-//! entries. Reports that a frozen task waits for are proposed immediately.
+//! While one of a node's commands is in flight, further reports are batched, so a busy node costs
+//! few log entries. Reports that a frozen task waits for are proposed immediately.
 
 use dray_model::assignment::{
     CheckpointEvent, CheckpointReport, ImageReport, MigrationReport, ReplicaReport, TaskReport,
@@ -16,21 +16,21 @@ use dray_scheduler_core::Op;
 use dray_scheduler_core::command::{AgentWarning, NodeReport};
 use prost::Message as _;
 
-/// Maximum number of container images that a node may report in one Raft log entry. Far more than any node
-/// has.
+/// Maximum number of container images that a node may report in one Raft log entry. Far more than
+/// any node has.
 const IMAGES_MAX: usize = 10_000;
-/// Maximum total size of one node's status reports that are waiting to be proposed to Raft. A node that
-/// exceeds it loses its session.
+/// Maximum total size of one node's status reports that are waiting to be proposed to Raft. A node
+/// that exceeds it loses its session.
 const PENDING_BYTES_MAX: usize = 8 << 20;
 /// Length to which status messages from a node are truncated.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
-/// Length to which the failure reason of a migration or checkpoint is truncated. The reason includes the tail
-/// of CRIU's log.
+/// Length to which the failure reason of a migration or checkpoint is truncated. The reason
+/// includes the tail of CRIU's log.
 const FAILURE_BYTES_MAX: usize = 16 << 10;
 const DIGEST_BYTES_MAX: usize = 256;
 const REASON_BYTES_MAX: usize = 64;
-/// Maximum number of a node's warnings waiting to be written to the Raft log. Further warnings appear only in
-/// the agent's own log.
+/// Maximum number of a node's warnings waiting to be written to the Raft log. Further warnings
+/// appear only in the agent's own log.
 const WARNINGS_MAX: usize = 100;
 
 /// One node's status reports that have not been proposed to Raft yet.
@@ -75,8 +75,8 @@ impl PendingReports {
         }
         let discarded = report.discarded_volumes.iter().map(|dir| dir.parse::<VolumeDir>());
         let discarded = discarded.collect::<Result<Vec<_>, _>>();
-        let discarded =
-            discarded.map_err(|error| ValidationError::field("discarded_volumes", error.to_string()))?;
+        let discarded = discarded
+            .map_err(|error| ValidationError::field("discarded_volumes", error.to_string()))?;
         let replicas: Vec<ReplicaReport> = convert_all(report.replicas)?;
         self.urgent |= migrations.iter().any(|report| blocks_frozen_task(&report.milestone));
         self.urgent |= checkpoints.iter().any(|report| may_block_frozen_task(&report.event));
@@ -103,21 +103,25 @@ impl PendingReports {
         Ok(())
     }
 
-    /// Takes a node's batched status reports as one Raft command. Returns `None` if there are none, or if a
-    /// proposal is in flight and no report is urgent.
+    /// Takes a node's batched status reports as one Raft command. Returns `None` if there are none,
+    /// or if a proposal is in flight and no report is urgent.
     pub(super) fn take(&mut self, in_flight: bool) -> Option<Op> {
         if in_flight && !self.urgent {
             return None;
         }
-        // Warnings use a separate command and go last, because a frozen task may be waiting for the other
-        // reports.
+        // Warnings use a separate command and go last, because a frozen task may be waiting for the
+        // other reports.
         let warnings = std::mem::take(&mut self.warnings);
         let node = self.batch.node.clone();
         let session = self.batch.session;
         let empty = PendingReports::new(node.clone(), session);
         if self.batch == empty.batch {
             self.bytes = 0;
-            return (!warnings.is_empty()).then_some(Op::RecordWarnings { node, session, warnings });
+            return (!warnings.is_empty()).then_some(Op::RecordWarnings {
+                node,
+                session,
+                warnings,
+            });
         }
         Some(Op::Report(std::mem::replace(self, PendingReports { warnings, ..empty }).batch))
     }
@@ -140,8 +144,8 @@ fn convert_all<W: TryInto<T>, T>(messages: Vec<W>) -> Result<Vec<T>, W::Error> {
     messages.into_iter().map(W::try_into).collect()
 }
 
-/// Truncates all free-form text in a node's status report that would be stored in the replicated cluster
-/// state.
+/// Truncates all free-form text in a node's status report that would be stored in the replicated
+/// cluster state.
 fn truncate_texts(report: &mut wire::Report) {
     use wire::checkpoint_report::Event;
     for task in report.tasks.iter_mut() {
@@ -171,7 +175,8 @@ fn truncate_texts(report: &mut wire::Report) {
     }
 }
 
-/// Returns whether a migrating task stays frozen until this migration milestone is committed to the Raft log.
+/// Returns whether a migrating task stays frozen until this migration milestone is committed to the
+/// Raft log.
 fn blocks_frozen_task(milestone: &Milestone) -> bool {
     match milestone {
         Milestone::Restored | Milestone::Failed { .. } => true,
@@ -189,7 +194,9 @@ fn blocks_frozen_task(milestone: &Milestone) -> bool {
 fn may_block_frozen_task(event: &CheckpointEvent) -> bool {
     match event {
         CheckpointEvent::Taken { .. } => true,
-        CheckpointEvent::Failed { .. } | CheckpointEvent::Held { .. } | CheckpointEvent::Dropped => false,
+        CheckpointEvent::Failed { .. }
+        | CheckpointEvent::Held { .. }
+        | CheckpointEvent::Dropped => false,
     }
 }
 
@@ -227,10 +234,15 @@ mod tests {
 
     #[test]
     fn taken_checkpoint_is_urgent() {
-        let taken =
-            wire::CheckpointTaken { file: Some(dray_proto::v1::CheckpointFile::default()), stats: None };
+        let taken = wire::CheckpointTaken {
+            file: Some(dray_proto::v1::CheckpointFile::default()),
+            stats: None,
+        };
         let report = |update| wire::Report {
-            checkpoints: vec![wire::CheckpointReport { checkpoint: "a".into(), event: Some(update) }],
+            checkpoints: vec![wire::CheckpointReport {
+                checkpoint: "a".into(),
+                event: Some(update),
+            }],
             ..Default::default()
         };
         let mut waiting = pending();
@@ -269,11 +281,14 @@ mod tests {
     #[test]
     fn warnings_go_last_and_are_bounded() {
         let mut waiting = pending();
-        let warnings =
-            vec![
-                wire::NodeWarning { reason: "Gap".into(), message: "found".into(), task: String::new() };
-                1000
-            ];
+        let warnings = vec![
+            wire::NodeWarning {
+                reason: "Gap".into(),
+                message: "found".into(),
+                task: String::new()
+            };
+            1000
+        ];
         waiting.add(wire::Report { warnings, ..milestone(wire::Milestone::Restored) }).unwrap();
         assert!(matches!(waiting.take(true), Some(Op::Report { .. })));
         assert_eq!(waiting.take(true), None);

@@ -1,11 +1,13 @@
-//! Test client that increments a Redis counter over one connection and prints its statistics as JSON.
+//! Test client that increments a Redis counter over one connection and prints its statistics as
+//! JSON.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 use dray_e2e::client::{CounterClient, CounterConfig, REQUEST_INTERVAL};
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::time::Duration;
 
 /// Increment a counter over one TCP connection, check each reply, and print statistics
 #[derive(Debug, Parser)]
@@ -26,8 +28,13 @@ struct Arguments {
 fn main() -> Result<()> {
     let Arguments { address, seconds, key, netns } = Arguments::parse();
     let limit = Duration::from_secs(seconds);
-    let counting =
-        CounterClient::start(CounterConfig { netns, address, key, interval: REQUEST_INTERVAL, limit })?;
+    let counting = CounterClient::start(CounterConfig {
+        netns,
+        address,
+        key,
+        interval: REQUEST_INTERVAL,
+        limit,
+    })?;
     while !counting.is_finished() {
         std::thread::sleep(Duration::from_millis(50));
     }

@@ -1,12 +1,13 @@
-//! Echo server and client for network tests. The client uses many connections at once and reports errors on
-//! any of them.
+//! Echo server and client for network tests. The client uses many connections at once and reports
+//! errors on any of them.
+
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, Subcommand};
 use dray_e2e::speed::{benchmark_dns, speed};
 use dray_e2e::talk::{ConnectionMode, run_client, serve};
-use std::net::SocketAddr;
-use std::time::Duration;
 
 /// Echo server and client for testing and measuring the network
 #[derive(Debug, Parser)]
@@ -22,7 +23,8 @@ enum Command {
         /// Port to listen on
         port: u16,
     },
-    /// Open connections, repeatedly send numbers over each, verify the echoes, and print the results as JSON
+    /// Open connections, repeatedly send numbers over each, verify the echoes, and print the
+    /// results as JSON
     Call {
         /// Server to connect to: NAME:PORT or ADDRESS:PORT
         to: String,
@@ -69,7 +71,10 @@ fn main() -> Result<()> {
                 (false, false) => ConnectionMode::Persistent(connections),
             };
             let results = run_client(&to, how, Duration::from_secs(seconds))?;
-            println!("{}", serde_json::to_string(&results).context("failed to serialize the results")?);
+            println!(
+                "{}",
+                serde_json::to_string(&results).context("failed to serialize the results")?
+            );
             ensure!(results.errors.is_empty(), "{}", results.errors.join("; "));
             Ok(())
         }
@@ -80,7 +85,11 @@ fn main() -> Result<()> {
         Command::Ask { server, name, seconds } => {
             println!(
                 "{}",
-                serde_json::to_string(&benchmark_dns(server, &name, Duration::from_secs(seconds))?)?
+                serde_json::to_string(&benchmark_dns(
+                    server,
+                    &name,
+                    Duration::from_secs(seconds)
+                )?)?
             );
             Ok(())
         }

@@ -1,17 +1,19 @@
 //! Audits the actual state of the nodes (processes by cgroup, directories, mounts, network links),
 //! independently of what the cluster reports.
 
-use crate::cluster::Cluster;
-use crate::process::{self, Process};
-use crate::view::Volume;
-use anyhow::{Context, Result, ensure};
-use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+use crate::cluster::Cluster;
+use crate::process::{self, Process};
+use crate::view::Volume;
 
 /// Maximum time the cluster may take to clean up after a failure.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,18 +34,21 @@ pub struct LinkBaseline {
 }
 
 impl LinkBaseline {
-    /// Counts each node's non-instance links. Waits for network setup first, because a node is ready as soon
-    /// as a scheduler knows it and creates its network only afterwards.
+    /// Counts each node's non-instance links. Waits for network setup first, because a node is
+    /// ready as soon as a scheduler knows it and creates its network only afterwards.
     pub(crate) fn of(cluster: &Cluster) -> Result<LinkBaseline> {
         let of_node = |node: String| {
-            let own = crate::wait::until(&format!("the network of {node}"), CLEANUP_TIMEOUT, || {
-                let own = links(cluster, &node)?;
-                Ok(own.iter().any(|link| link.contains(VXLAN_LINK)).then_some(own))
-            })?;
+            let own =
+                crate::wait::until(&format!("the network of {node}"), CLEANUP_TIMEOUT, || {
+                    let own = links(cluster, &node)?;
+                    Ok(own.iter().any(|link| link.contains(VXLAN_LINK)).then_some(own))
+                })?;
             let own = own.iter().filter(|link| !link.contains(INSTANCE_LINK_PREFIX));
             Ok((node, own.count()))
         };
-        Ok(LinkBaseline { links: cluster.node_names().into_iter().map(of_node).collect::<Result<_>>()? })
+        Ok(LinkBaseline {
+            links: cluster.node_names().into_iter().map(of_node).collect::<Result<_>>()?,
+        })
     }
 }
 
@@ -59,7 +64,10 @@ impl NodePaths {
     fn of(cluster: &Cluster, node: &str) -> Result<NodePaths> {
         let layout = cluster.layout();
         let member = cluster.member(node)?;
-        Ok(NodePaths { data_dir: layout.data_dir(member), cgroup: format!("{}/{member}", layout.cgroup()) })
+        Ok(NodePaths {
+            data_dir: layout.data_dir(member),
+            cgroup: format!("{}/{member}", layout.cgroup()),
+        })
     }
 
     /// Returns the instance that owns `cgroup`, if the cgroup belongs to this node.
@@ -93,15 +101,18 @@ impl Cluster {
         let mut output = String::new();
         for node in self.node_names() {
             for command in commands {
-                output +=
-                    &format!("--- {node}: {}\n{}", command.join(" "), run_in_netns(self, &node, command)?);
+                output += &format!(
+                    "--- {node}: {}\n{}",
+                    command.join(" "),
+                    run_in_netns(self, &node, command)?
+                );
             }
         }
         Ok(output)
     }
 
-    /// Checks that every task runs exactly once, on the node and at the epoch that the cluster reports, and
-    /// that no node has leftovers of other tasks. Waits for cleanup in progress.
+    /// Checks that every task runs exactly once, on the node and at the epoch that the cluster
+    /// reports, and that no node has leftovers of other tasks. Waits for cleanup in progress.
     ///
     /// # Errors
     /// Returns the first violation that still exists after 30 s.
@@ -113,7 +124,8 @@ impl Cluster {
             let processes = process::all();
             for node in self.node_names().into_iter().filter(|node| self.has_power(node)) {
                 let wanted = expected.get(&node).cloned().unwrap_or_default();
-                self.audit_node(&node, &wanted, &volumes, &processes).with_context(|| node.clone())?;
+                self.audit_node(&node, &wanted, &volumes, &processes)
+                    .with_context(|| node.clone())?;
             }
             Ok(())
         })
@@ -136,14 +148,15 @@ impl Cluster {
     /// Waits up to 30 s until `task` has no processes on `node`.
     pub fn wait_for_exit_on(&self, node: &str, task: &str) -> Result<()> {
         crate::wait::until_ok(&format!("{task} to exit on {node}"), CLEANUP_TIMEOUT, || {
-            let left: Vec<_> = self.processes_of(task)?.into_keys().filter(|(at, _)| at == node).collect();
+            let left: Vec<_> =
+                self.processes_of(task)?.into_keys().filter(|(at, _)| at == node).collect();
             ensure!(left.is_empty(), "instances still have processes: {left:?}");
             Ok(())
         })
     }
 
-    /// Returns the nodes where `task` has runnable processes, that is, processes that are neither frozen nor
-    /// being killed.
+    /// Returns the nodes where `task` has runnable processes, that is, processes that are neither
+    /// frozen nor being killed.
     pub fn nodes_running(&self, task: &str) -> Result<Vec<String>> {
         let all = self.processes_of(task)?;
         let awake = all.into_iter().filter(|(_, pids)| {
@@ -152,24 +165,40 @@ impl Cluster {
         Ok(awake.map(|((node, _), _)| node).collect())
     }
 
-    /// Returns the CPU quota of a task's container in each cgroup hierarchy. Fails unless exactly one
-    /// instance has processes.
+    /// Returns the CPU quota of a task's container in each cgroup hierarchy. Fails unless exactly
+    /// one instance has processes.
     pub fn cpu_quota(&self, task: &str) -> Result<Vec<String>> {
         self.cgroup_files(task, "cpu", &["cpu.cfs_quota_us", "cpu.max"])
     }
 
-    /// Reads those of the cgroup files `names` that exist for a task's container, in the unified hierarchy or
-    /// in the v1 hierarchy of `controller`. Fails unless exactly one instance has processes.
-    pub fn cgroup_files(&self, task: &str, controller: &str, names: &[&str]) -> Result<Vec<String>> {
+    /// Reads those of the cgroup files `names` that exist for a task's container, in the unified
+    /// hierarchy or in the v1 hierarchy of `controller`. Fails unless exactly one instance has
+    /// processes.
+    pub fn cgroup_files(
+        &self,
+        task: &str,
+        controller: &str,
+        names: &[&str],
+    ) -> Result<Vec<String>> {
         let files = self.cgroup_paths(task, controller, names)?;
         Ok(files.iter().filter_map(|file| std::fs::read_to_string(file).ok()).collect())
     }
 
     /// Returns the paths of the files that [`Cluster::cgroup_files`] reads.
-    pub fn cgroup_paths(&self, task: &str, controller: &str, names: &[&str]) -> Result<Vec<PathBuf>> {
+    pub fn cgroup_paths(
+        &self,
+        task: &str,
+        controller: &str,
+        names: &[&str],
+    ) -> Result<Vec<PathBuf>> {
         let all = self.processes_of(task)?;
-        ensure!(all.len() == 1, "expected one instance of {task} with processes, found {:?}", all.keys());
-        let pid = all.values().flatten().next().with_context(|| format!("{task} has no process"))?;
+        ensure!(
+            all.len() == 1,
+            "expected one instance of {task} with processes, found {:?}",
+            all.keys()
+        );
+        let pid =
+            all.values().flatten().next().with_context(|| format!("{task} has no process"))?;
         Self::cgroup_paths_of(*pid, controller, names)
     }
 
@@ -194,13 +223,18 @@ impl Cluster {
     /// Returns the PIDs of a task's shims on `node`.
     pub fn shims_of(&self, node: &str, task: &str) -> Result<Vec<i32>> {
         let dir = self.data_dir(node)?;
-        let is_task_shim =
-            |process: &Process| shim_of(process, &dir).is_some_and(|name| is_instance_of(&name, task));
-        Ok(process::all().iter().filter(|process| is_task_shim(process)).map(|process| process.pid).collect())
+        let is_task_shim = |process: &Process| {
+            shim_of(process, &dir).is_some_and(|name| is_instance_of(&name, task))
+        };
+        Ok(process::all()
+            .iter()
+            .filter(|process| is_task_shim(process))
+            .map(|process| process.pid)
+            .collect())
     }
 
-    /// Sets the memory limit of a task's cgroups on `node`, and returns whether any were found. The node
-    /// agent must be running.
+    /// Sets the memory limit of a task's cgroups on `node`, and returns whether any were found. The
+    /// node agent must be running.
     pub fn limit_memory(&self, node: &str, task: &str, bytes: u64) -> Result<bool> {
         let bytes = bytes.to_string();
         let mut found = false;
@@ -222,20 +256,22 @@ impl Cluster {
         Ok(found)
     }
 
-    /// Simulates a power failure by killing a node's agent, shims and containers. The node's disk is left
-    /// intact.
+    /// Simulates a power failure by killing a node's agent, shims and containers. The node's disk
+    /// is left intact.
     pub fn power_off(&self, node: &str) -> Result<()> {
         let home = NodePaths::of(self, node)?;
         let agent = self.pid(node)?;
         // Kill the agent first, or it would report its children's exits.
         process::kill_and_wait(agent)?;
         let all = process::all();
-        let shims = all.iter().filter(|process| shim_of(process, &home.data_dir).is_some()).map(|p| p.pid);
+        let shims =
+            all.iter().filter(|process| shim_of(process, &home.data_dir).is_some()).map(|p| p.pid);
         let contained = instances(&home, &all).into_values().flatten();
         shims.chain(contained).collect::<Vec<_>>().into_iter().try_for_each(process::kill_and_wait)
     }
 
-    /// Partitions a node from the schedulers, or heals the partition. Traffic to other nodes is unaffected.
+    /// Partitions a node from the schedulers, or heals the partition. Traffic to other nodes is
+    /// unaffected.
     pub fn set_partitioned(&self, node: &str, is_partitioned: bool) -> Result<()> {
         let change = if is_partitioned { "add" } else { "del" };
         ["10.77.0.1", "10.77.0.2", "10.77.0.3"].iter().try_for_each(|scheduler| {
@@ -249,7 +285,13 @@ impl Cluster {
         let mut expected: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for task in self.tasks()? {
             if !task.suspended.is_empty() {
-                ensure!(task.phase == "stopped", "{} is {}: {}", task.name, task.phase, task.message);
+                ensure!(
+                    task.phase == "stopped",
+                    "{} is {}: {}",
+                    task.name,
+                    task.phase,
+                    task.message
+                );
                 continue;
             }
             ensure!(task.phase == "running", "{} is {}: {}", task.name, task.phase, task.message);
@@ -259,12 +301,13 @@ impl Cluster {
         Ok(expected)
     }
 
-    /// Checks that nodes store only the files of ready checkpoints and their bases, and no partially written
-    /// files.
+    /// Checks that nodes store only the files of ready checkpoints and their bases, and no
+    /// partially written files.
     fn audit_checkpoints(&self) -> Result<()> {
         let ready = self.checkpoints()?.into_iter().filter(|c| c.phase == "ready");
         let known: BTreeSet<String> = ready.map(|checkpoint| checkpoint.name).collect();
-        let dirs = self.node_names().into_iter().map(|node| Ok(self.data_dir(&node)?.join("checkpoints")));
+        let dirs =
+            self.node_names().into_iter().map(|node| Ok(self.data_dir(&node)?.join("checkpoints")));
         let dirs: Vec<PathBuf> = dirs.collect::<Result<_>>()?;
         let mut wanted = known.clone();
         for name in &known {
@@ -319,7 +362,8 @@ impl Cluster {
         ensure!(volumes.is_subset(&known), "volumes: found {volumes:?}, expected {known:?}");
         for hierarchy in cgroup_dirs(agent, &home) {
             let mut found = subdirs_in(&hierarchy);
-            // Only containers with I/O limits join this v1 hierarchy, so check it for leftovers only.
+            // Only containers with I/O limits join this v1 hierarchy, so check it for leftovers
+            // only.
             if hierarchy.starts_with("/sys/fs/cgroup/blkio") {
                 found.extend(wanted.iter().cloned());
             }
@@ -329,7 +373,10 @@ impl Cluster {
         ensure!(mounted.is_subset(wanted), "mounts: found {mounted:?}, expected {wanted:?}");
         let now = links(self, node)?.len();
         let before = self.baseline.links.get(node).copied().unwrap_or_default();
-        ensure!(now == before + wanted.len(), "found {now} links, expected {before} plus one per task");
+        ensure!(
+            now == before + wanted.len(),
+            "found {now} links, expected {before} plus one per task"
+        );
         self.audit_privacy(node)
     }
 }
@@ -338,7 +385,8 @@ impl Cluster {
 fn instances(home: &NodePaths, processes: &[Process]) -> BTreeMap<String, Vec<i32>> {
     let mut found: BTreeMap<String, Vec<i32>> = BTreeMap::new();
     for process in processes {
-        if let Some(instance) = process.cgroups().iter().find_map(|cgroup| home.instance_of(cgroup)) {
+        if let Some(instance) = process.cgroups().iter().find_map(|cgroup| home.instance_of(cgroup))
+        {
             found.entry(instance).or_default().push(process.pid);
         }
     }
@@ -369,8 +417,11 @@ fn shims(data_dir: &Path, processes: &[Process]) -> Result<BTreeSet<String>> {
 /// Returns the node's parent cgroup directory in each hierarchy that its agent belongs to.
 fn cgroup_dirs(agent: i32, home: &NodePaths) -> Vec<PathBuf> {
     let own = std::fs::read_to_string(format!("/proc/{agent}/cgroup")).unwrap_or_default();
-    let mounts =
-        std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten().map(|entry| entry.path());
+    let mounts = std::fs::read_dir("/sys/fs/cgroup")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path());
     let tops: Vec<PathBuf> = mounts.chain([PathBuf::from("/sys/fs/cgroup")]).collect();
     let mut dirs = BTreeSet::new();
     for top in &tops {
@@ -401,16 +452,18 @@ fn links(cluster: &Cluster, node: &str) -> Result<Vec<String>> {
 /// Runs a command in a node's network namespace and returns its stdout.
 fn run_in_netns(cluster: &Cluster, node: &str, command: &[&str]) -> Result<String> {
     let net = format!("--net={}", cluster.netns(node)?.display());
-    let output = Command::new("nsenter").arg(net).args(command).output().context("failed to run nsenter")?;
+    let output =
+        Command::new("nsenter").arg(net).args(command).output().context("failed to run nsenter")?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the base of checkpoint `name`, read from the file header (`docs/checkpoint-format.md`) on the
-/// first node that has the file.
+/// Returns the base of checkpoint `name`, read from the file header (`docs/checkpoint-format.md`)
+/// on the first node that has the file.
 fn base_of(dirs: &[PathBuf], name: &str) -> Result<Option<String>> {
     let file = dirs.iter().find_map(|dir| File::open(dir.join(format!("{name}.dray"))).ok());
-    let mut file = file.with_context(|| format!("file of checkpoint {name} not found on any node"))?;
+    let mut file =
+        file.with_context(|| format!("file of checkpoint {name} not found on any node"))?;
     // Layout: "DRAYCKPT", version, section kind, section length, section checksum.
     let mut length = [0; 4];
     let mut header = Vec::new();
@@ -436,15 +489,21 @@ struct Subject {
 
 /// Lists the file names in `dir`. Empty if `dir` doesn't exist.
 fn files_in(dir: &Path) -> BTreeSet<String> {
-    let entries =
-        std::fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_file());
+    let entries = std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|entry| entry.path().is_file());
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
 /// Lists the subdirectory names in `dir`. Empty if `dir` doesn't exist.
 pub(crate) fn subdirs_in(dir: &Path) -> BTreeSet<String> {
-    let entries =
-        std::fs::read_dir(dir).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
+    let entries = std::fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|entry| entry.path().is_dir());
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 

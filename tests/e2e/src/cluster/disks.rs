@@ -1,12 +1,14 @@
 //! Gives each node its own small filesystem, so that tests can simulate a full disk.
 
-use crate::cluster::Cluster;
-use anyhow::{Context, Result, ensure};
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use rustix::fs::{FallocateFlags, fallocate};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use rustix::fs::{FallocateFlags, fallocate};
+
+use crate::cluster::Cluster;
 
 /// Node config that enables thick-provisioned volumes, which survive a full disk.
 pub const THICK_VOLUMES: &str = "[limits]\nthick_volumes = true\n";
@@ -39,17 +41,26 @@ impl FullDisk {
     pub fn of_run_dir(cluster: &Cluster, node: &str, task: &str) -> Result<FullDisk> {
         let mounts = format!("--mount=/proc/{}/ns/mnt", cluster.pid(node)?);
         let smaller = ["mount", "-o", "remount,size=64m", "/run"];
-        let output =
-            Command::new("nsenter").arg(mounts).args(smaller).output().context("failed to run nsenter")?;
-        ensure!(output.status.success(), "{smaller:?}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("nsenter")
+            .arg(mounts)
+            .args(smaller)
+            .output()
+            .context("failed to run nsenter")?;
+        ensure!(
+            output.status.success(),
+            "{smaller:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         // Reach the filesystem through the shim, which outlives the agent.
-        let shim =
-            cluster.shims_of(node, task)?.pop().with_context(|| format!("no shim found for {task}"))?;
+        let shim = cluster
+            .shims_of(node, task)?
+            .pop()
+            .with_context(|| format!("no shim found for {task}"))?;
         FullDisk::of(Path::new(&format!("/proc/{shim}/root/run/dray")))
     }
 
-    /// Fills the filesystem that contains `dir`. Refuses if 4 GiB or more are free, since that can't be a
-    /// test filesystem.
+    /// Fills the filesystem that contains `dir`. Refuses if 4 GiB or more are free, since that
+    /// can't be a test filesystem.
     pub fn of(dir: &Path) -> Result<FullDisk> {
         let full = FullDisk(dir.join("full"));
         let disk = rustix::fs::statvfs(dir).with_context(|| dir.display().to_string())?;
@@ -63,7 +74,8 @@ impl FullDisk {
         let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&full.0);
         let file = file.context("failed to create the file that fills the disk")?;
         let mut taken = 0;
-        // Allocate in large pieces, then block by block, since other writers compete for the last free space.
+        // Allocate in large pieces, then block by block, since other writers compete for the last
+        // free space.
         for piece in [1 << 20, disk.f_frsize] {
             while fallocate(&file, FallocateFlags::empty(), taken, piece).is_ok() {
                 taken += piece;

@@ -1,14 +1,17 @@
-//! Fault injection: failpoints that pause or fail a migration at a known step, and network partitions between
-//! nodes.
+//! Fault injection: failpoints that pause or fail a migration at a known step, and network
+//! partitions between nodes.
 //!
-//! An agent started with `DRAY_FAILPOINTS=DIR` checks for the file `DIR/<node>.<point>` at each failpoint.
-//! The file's content selects the action, and the agent creates `<file>.reached` when it hits the failpoint.
+//! An agent started with `DRAY_FAILPOINTS=DIR` checks for the file `DIR/<node>.<point>` at each
+//! failpoint. The file's content selects the action, and the agent creates `<file>.reached` when it
+//! hits the failpoint.
 
-use crate::cluster::Cluster;
-use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::cluster::Cluster;
 
 /// A step of a migration or checkpoint at which a fault can be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,8 +28,8 @@ pub enum FaultPoint {
     SourceDumping,
     /// Source: the task is frozen. Failing here silently skips one dirty page.
     SourceTrackingPages,
-    /// Source: the task is frozen. Failing here silently skips the latest volume writes, bypassing the write
-    /// tracker's audit.
+    /// Source: the task is frozen. Failing here silently skips the latest volume writes, bypassing
+    /// the write tracker's audit.
     SourceTrackingVolumes,
     /// Source: the dump is complete and CRIU is paused, but the dump hasn't been sent.
     SourceFrozen,
@@ -138,7 +141,12 @@ pub struct Failpoint {
 
 impl Failpoint {
     /// Sets a failpoint on a node by writing its file in `dir`.
-    pub fn set(dir: &Path, node: &str, point: FaultPoint, action: FaultAction) -> Result<Failpoint> {
+    pub fn set(
+        dir: &Path,
+        node: &str,
+        point: FaultPoint,
+        action: FaultAction,
+    ) -> Result<Failpoint> {
         let file = dir.join(format!("{node}.{}", point.name()));
         let word = match action {
             FaultAction::Pause => "pause",
@@ -149,9 +157,11 @@ impl Failpoint {
         // Write and rename, so that the agent never reads an empty file.
         let file = &failpoint.file;
         let draft = file.with_extension("draft");
-        std::fs::write(&draft, word).with_context(|| format!("failed to write {}", draft.display()))?;
-        std::fs::rename(&draft, file)
-            .with_context(|| format!("failed to rename the failpoint file to {}", file.display()))?;
+        std::fs::write(&draft, word)
+            .with_context(|| format!("failed to write {}", draft.display()))?;
+        std::fs::rename(&draft, file).with_context(|| {
+            format!("failed to rename the failpoint file to {}", file.display())
+        })?;
         Ok(failpoint)
     }
 
@@ -169,8 +179,8 @@ impl Failpoint {
         self.marker_path().exists()
     }
 
-    /// Removes the `.reached` marker, which an earlier, still active failpoint at the same step may have
-    /// left.
+    /// Removes the `.reached` marker, which an earlier, still active failpoint at the same step may
+    /// have left.
     fn clear_marker(&self) {
         let _ = std::fs::remove_file(self.marker_path());
     }
@@ -190,8 +200,8 @@ impl Drop for Failpoint {
     }
 }
 
-/// A one-way network partition: one node drops all packets from another node's underlay address. Dropping the
-/// value heals it.
+/// A one-way network partition: one node drops all packets from another node's underlay address.
+/// Dropping the value heals it.
 #[derive(Debug)]
 pub struct Partition {
     net: String,
@@ -203,15 +213,22 @@ impl Partition {
         let other = cluster.member(other)?.underlay();
         let cut = Partition { net: format!("--net={}", cluster.netns(node)?.display()) };
         cut.nft(&format!(
-            "table inet cut {{ chain in {{ type filter hook input priority -300; ip saddr {other} drop; }}; }}"
+            "table inet cut {{ chain in {{ type filter hook input priority -300; ip saddr {other} \
+             drop; }}; }}"
         ))?;
         Ok(cut)
     }
 
     fn nft(&self, rules: &str) -> Result<()> {
-        let output =
-            Command::new("nsenter").args([&self.net, "nft", rules]).output().context("failed to run nft")?;
-        ensure!(output.status.success(), "nft {rules}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = Command::new("nsenter")
+            .args([&self.net, "nft", rules])
+            .output()
+            .context("failed to run nft")?;
+        ensure!(
+            output.status.success(),
+            "nft {rules}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 }

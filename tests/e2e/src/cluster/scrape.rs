@@ -1,8 +1,10 @@
 //! Scrapes a daemon as a standard client does.
 
-use super::Cluster;
-use anyhow::{Result, ensure};
 use std::process::Command;
+
+use anyhow::{Result, ensure};
+
+use super::Cluster;
 
 impl Cluster {
     /// Gets `/metrics` with curl, which verifies the server. An empty token is not sent.

@@ -1,12 +1,14 @@
-//! A fault-injecting proxy in front of a real registry. It requires bearer tokens like Docker Hub, and can
-//! also act as an HTTP proxy.
+//! A fault-injecting proxy in front of a real registry. It requires bearer tokens like Docker Hub,
+//! and can also act as an HTTP proxy.
 
-use super::{Registry, in_netns};
-use anyhow::{Context, Result};
 use std::collections::VecDeque;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use anyhow::{Context, Result};
+
+use super::{Registry, in_netns};
 
 /// Faults apply only to responses larger than this, which are layers.
 const LAYER_BYTES_MIN: usize = 20_000;
@@ -55,7 +57,8 @@ impl RegistryProxy {
         });
         in_netns(&registry.netns, || {
             let listener = TcpListener::bind(address)?;
-            let front = RegistryProxy { address, listener: listener.try_clone()?, shared: shared.clone() };
+            let front =
+                RegistryProxy { address, listener: listener.try_clone()?, shared: shared.clone() };
             std::thread::spawn(move || {
                 while let Ok((client, _)) = listener.accept() {
                     let shared = shared.clone();
@@ -108,7 +111,11 @@ impl Shared {
             Some(RegistryFault::Fail) => return respond(client, "503 Service Unavailable", ""),
             Some(RegistryFault::RateLimit(seconds)) => {
                 let body = r#"{"errors":[{"code":"TOOMANYREQUESTS","message":"you have pulled too much"}]}"#;
-                return respond(client, &format!("429 Too Many Requests\r\nRetry-After: {seconds}"), body);
+                return respond(
+                    client,
+                    &format!("429 Too Many Requests\r\nRetry-After: {seconds}"),
+                    body,
+                );
             }
             Some(RegistryFault::Corrupt) => whole[half] ^= 1,
             Some(RegistryFault::Truncate) => whole.truncate(half),
@@ -125,8 +132,9 @@ impl Shared {
     }
 
     fn next_fault(&self, head: &[String]) -> Option<RegistryFault> {
-        let offset =
-            head.iter().find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
+        let offset = head
+            .iter()
+            .find_map(|line| line.strip_prefix("range: bytes=")?.strip_suffix('-')?.parse().ok());
         lock(&self.offsets).push(offset.unwrap_or_default());
         lock(&self.faults).pop_front()
     }

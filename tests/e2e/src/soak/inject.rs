@@ -1,5 +1,10 @@
 //! Injects a soak step's fault at the planned time, and heals it afterwards.
 
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
 use super::plan::{FaultTrigger, SoakFault, SoakStep};
 use crate::cluster::Cluster;
 use crate::cluster::disks::FullDisk;
@@ -7,9 +12,6 @@ use crate::cluster::faults::{Failpoint, FaultAction, Partition};
 use crate::link::BandwidthLimit;
 use crate::process::{self, StoppedProcess};
 use crate::wait;
-use anyhow::{Result, ensure};
-use std::os::unix::fs::MetadataExt as _;
-use std::time::Duration;
 
 /// Maximum time for a migration to reach the planned failpoint.
 const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,8 +64,8 @@ impl<'a> FaultInjection<'a> {
         Ok(FaultInjection { cluster, step, source, target, failpoint, undo: Vec::new() })
     }
 
-    /// Waits for the trigger, injects the fault and sleeps for its duration. Returns whether the fault was
-    /// injected.
+    /// Waits for the trigger, injects the fault and sleeps for its duration. Returns whether the
+    /// fault was injected.
     pub(super) fn inject(&mut self, migration: &str) -> Result<bool> {
         let came = self.wait_for_trigger(migration)?;
         let injected = came && self.apply_fault(migration)?;
@@ -76,14 +78,17 @@ impl<'a> FaultInjection<'a> {
 
     fn wait_for_trigger(&self, migration: &str) -> Result<bool> {
         match (&self.failpoint, self.step.trigger) {
-            (Some(held), _) => wait::until("the migration to reach the failpoint", FAILPOINT_TIMEOUT, || {
-                if held.is_reached() {
-                    return Ok(Some(true));
-                }
-                let all = self.cluster.migrations()?;
-                let over = all.iter().any(|other| other.name == migration && other.is_finished());
-                Ok(over.then_some(false))
-            }),
+            (Some(held), _) => {
+                wait::until("the migration to reach the failpoint", FAILPOINT_TIMEOUT, || {
+                    if held.is_reached() {
+                        return Ok(Some(true));
+                    }
+                    let all = self.cluster.migrations()?;
+                    let over =
+                        all.iter().any(|other| other.name == migration && other.is_finished());
+                    Ok(over.then_some(false))
+                })
+            }
             (None, FaultTrigger::After(time)) => {
                 std::thread::sleep(time);
                 Ok(true)
@@ -111,15 +116,19 @@ impl<'a> FaultInjection<'a> {
             SoakFault::StopDump => self.stop(&process::criu_children(cluster.pid(source)?)),
             SoakFault::KillRestore => {
                 let killed = kill_all(&self.restore_criu_pids()?)?;
-                // Wait for the processes to exit: if the migration commits before the node notices the kill,
-                // the task is lost.
+                // Wait for the processes to exit: if the migration commits before the node notices
+                // the kill, the task is lost.
                 cluster.wait_for_exit_on(target, task).map(|()| killed)
             }
             SoakFault::StopRestore => self.stop(&self.restore_criu_pids()?),
             SoakFault::KillLeader => self.kill(&cluster.leader()?),
             SoakFault::StopLeader => self.stop(&[cluster.pid(&cluster.leader()?)?]),
-            SoakFault::PartitionToTarget => self.until_healed(Partition::between(cluster, target, source)?),
-            SoakFault::PartitionToSource => self.until_healed(Partition::between(cluster, source, target)?),
+            SoakFault::PartitionToTarget => {
+                self.until_healed(Partition::between(cluster, target, source)?)
+            }
+            SoakFault::PartitionToSource => {
+                self.until_healed(Partition::between(cluster, source, target)?)
+            }
             SoakFault::PartitionBoth => {
                 self.until_healed(Partition::between(cluster, target, source)?)?;
                 self.until_healed(Partition::between(cluster, source, target)?)
@@ -163,16 +172,22 @@ impl<'a> FaultInjection<'a> {
         Ok(shims.into_iter().flat_map(process::criu_children).collect())
     }
 
-    /// Requests a second migration of the task, which must be rejected, and migrations of the other tasks.
+    /// Requests a second migration of the task, which must be rejected, and migrations of the other
+    /// tasks.
     fn request_concurrent_migrations(&self) -> Result<bool> {
         let task = self.step.task.as_str();
         let busy = !self.cluster.task(task)?.migration.is_empty();
-        let again = self.cluster.ctl_output(&["migrate", "--no-wait", task, "--to", self.target], b"")?;
-        ensure!(!busy || !again.status.success(), "a second concurrent migration of {task} was accepted");
+        let again =
+            self.cluster.ctl_output(&["migrate", "--no-wait", task, "--to", self.target], b"")?;
+        ensure!(
+            !busy || !again.status.success(),
+            "a second concurrent migration of {task} was accepted"
+        );
         let all = self.cluster.tasks()?;
         for other in all.iter().filter(|other| other.name != task && other.node != self.target) {
             // Ignore the exit status: any migration may be rejected.
-            self.cluster.ctl_output(&["migrate", "--no-wait", &other.name, "--to", self.target], b"")?;
+            self.cluster
+                .ctl_output(&["migrate", "--no-wait", &other.name, "--to", self.target], b"")?;
         }
         Ok(true)
     }
@@ -210,7 +225,8 @@ fn wait_for_preallocation(cluster: &Cluster, node: &str) -> Result<()> {
         return Ok(());
     }
 
-    let image = cluster.data_dir(node)?.join(format!("containers/load-0@{}/writable/image", task.epoch));
+    let image =
+        cluster.data_dir(node)?.join(format!("containers/load-0@{}/writable/image", task.epoch));
     wait::until("room for the writable layer", Duration::from_secs(60), || {
         Ok((image.metadata()?.blocks() * 512 >= PREALLOCATED_BYTES).then_some(()))
     })

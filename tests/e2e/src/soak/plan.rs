@@ -1,10 +1,12 @@
 //! Derives one soak step (task, target, fault and timing) deterministically from a seed.
 
-use crate::cluster::faults::FaultPoint;
-use rand::rngs::Xoshiro256PlusPlus;
-use rand::{RngExt, SeedableRng};
 use std::fmt;
 use std::time::Duration;
+
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::{RngExt, SeedableRng};
+
+use crate::cluster::faults::FaultPoint;
 
 /// A fault to inject during a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -96,7 +98,8 @@ impl SoakFault {
         match self {
             SoakFault::KillDump | SoakFault::StopDump => &DUMPING,
             SoakFault::KillRestore | SoakFault::StopRestore => &RESTORING,
-            // After the commit, killing the shim loses the task, which is a case for the restart policy.
+            // After the commit, killing the shim loses the task, which is a case for the restart
+            // policy.
             SoakFault::KillTargetShim => &TARGET_BEFORE_COMMIT,
             SoakFault::NoMemory => &PREPARED,
             SoakFault::Nothing
@@ -210,14 +213,17 @@ impl SoakStep {
         }
     }
 
-    /// Returns the value for `--verify`. Content verification loads all memory before the commit, so it is
-    /// disabled for post-commit faults, which should hit the pager while it is still loading pages.
+    /// Returns the value for `--verify`. Content verification loads all memory before the commit,
+    /// so it is disabled for post-commit faults, which should hit the pager while it is still
+    /// loading pages.
     #[must_use]
     pub fn verification(&self) -> &'static str {
         let is_after_commit = matches!(
             self.trigger,
             FaultTrigger::At(
-                FaultPoint::SourceCommitted | FaultPoint::TargetCommitted | FaultPoint::TargetFilling
+                FaultPoint::SourceCommitted
+                    | FaultPoint::TargetCommitted
+                    | FaultPoint::TargetFilling
             )
         );
         if is_after_commit { "state" } else { "contents" }
@@ -239,15 +245,17 @@ impl fmt::Display for SoakStep {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::collections::BTreeSet;
+
+    use super::*;
 
     #[test]
     fn steps_are_deterministic_and_cover_all_faults() {
         let tasks = ["a-0".to_owned(), "b-0".to_owned()];
         let nodes = ["node-1", "node-2", "node-3"].map(str::to_owned);
         assert_eq!(SoakStep::from_seed(7, &tasks, &nodes), SoakStep::from_seed(7, &tasks, &nodes));
-        let steps: Vec<SoakStep> = (0..1000).map(|seed| SoakStep::from_seed(seed, &tasks, &nodes)).collect();
+        let steps: Vec<SoakStep> =
+            (0..1000).map(|seed| SoakStep::from_seed(seed, &tasks, &nodes)).collect();
         let faults: BTreeSet<SoakFault> = steps.iter().map(|step| step.fault).collect();
         assert_eq!(faults.len(), SoakFault::ALL.len());
         for node in &nodes {

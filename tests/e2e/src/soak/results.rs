@@ -1,11 +1,13 @@
 //! Soak test results, grouped by fault and injection point.
 
-use super::plan::{SoakFault, SoakStep};
-use crate::view::Migration;
+use std::collections::BTreeMap;
+
 use comfy_table::Table;
 use comfy_table::presets::UTF8_FULL_CONDENSED;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+
+use super::plan::{SoakFault, SoakStep};
+use crate::view::Migration;
 
 /// Numbers of completed and aborted migrations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -52,7 +54,8 @@ impl SoakResults {
     }
 
     fn sum(&self, fault: Option<SoakFault>) -> Count {
-        let counts = self.counts.iter().filter(|((other, _), _)| fault.is_none_or(|fault| fault == *other));
+        let counts =
+            self.counts.iter().filter(|((other, _), _)| fault.is_none_or(|fault| fault == *other));
         counts.fold(Count::default(), |sum, (_, count)| Count {
             completed: sum.completed + count.completed,
             aborted: sum.aborted + count.aborted,
@@ -72,7 +75,8 @@ impl SoakResults {
         let Count { completed, aborted } = self.sum(None);
         let failed = self.failures.len();
         format!(
-            "{} migrations: {completed} completed ({} by pre-restore), {aborted} safely aborted, {failed} failed checks",
+            "{} migrations: {completed} completed ({} by pre-restore), {aborted} safely aborted, \
+             {failed} failed checks",
             self.total(),
             self.pre_restored
         )
@@ -101,8 +105,9 @@ impl SoakResults {
             ]);
         }
         if let Some(column) = table.column_mut(1) {
-            column
-                .set_constraint(comfy_table::ColumnConstraint::UpperBoundary(comfy_table::Width::Fixed(70)));
+            column.set_constraint(comfy_table::ColumnConstraint::UpperBoundary(
+                comfy_table::Width::Fixed(70),
+            ));
         }
         table.to_string()
     }

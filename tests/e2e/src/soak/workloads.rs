@@ -1,4 +1,5 @@
-//! The soak test's workloads, and the checks that detect a lost, restarted, duplicated or rolled-back task.
+//! The soak test's workloads, and the checks that detect a lost, restarted, duplicated or
+//! rolled-back task.
 //!
 //! | workload | check |
 //! | --- | --- |
@@ -8,26 +9,29 @@
 //!
 //! In addition, each task's log must keep all of its earlier content.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
 use super::plan::SoakFault;
 use crate::client::{CounterClient, REQUEST_INTERVAL};
 use crate::cluster::Cluster;
 use crate::load::LoadClient;
 use crate::manifest;
 use crate::wait;
-use anyhow::{Context, Result, ensure};
-use std::collections::BTreeMap;
-use std::time::Duration;
 
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 const POLICY: &str = "{ timeout: 20s, downtimeBudget: 300ms, onTimeout: force }";
 /// Arguments for `dray-load`: changing memory, files, sockets, threads and child processes.
 const LOAD: [&str; 6] =
     ["--mib=32", "--rate=10", "--threads=2", "--processes=2", "--files=/var/load", "--everything"];
-/// A counter script that forks two processes per number. While `/dev/shm/busy` exists, it also writes to its
-/// volume as fast as it can.
-const SHELL: &str = "cd /data; while true; do if [ -e /dev/shm/busy ]; \
-    then dd if=/dev/urandom of=noise bs=64k count=32 conv=notrunc,fsync 2>/dev/null; else sleep 0.1; fi; done & \
-    n=0; while true; do n=$((n+1)); echo $n >new; mv new n; echo count $(cat n); sleep 0.05; done";
+/// A counter script that forks two processes per number. While `/dev/shm/busy` exists, it also
+/// writes to its volume as fast as it can.
+const SHELL: &str = "cd /data; while true; do if [ -e /dev/shm/busy ]; then dd if=/dev/urandom \
+                     of=noise bs=64k count=32 conv=notrunc,fsync 2>/dev/null; else sleep 0.1; fi; \
+                     done & n=0; while true; do n=$((n+1)); echo $n >new; mv new n; echo count \
+                     $(cat n); sleep 0.05; done";
 
 /// The running workloads and their clients.
 pub(super) struct SoakWorkloads {
@@ -41,8 +45,8 @@ pub(super) struct SoakWorkloads {
 }
 
 impl SoakWorkloads {
-    /// Starts the workloads and their clients. The clients are host threads in the first node's network
-    /// namespace.
+    /// Starts the workloads and their clients. The clients are host threads in the first node's
+    /// network namespace.
     pub(super) fn start(cluster: &Cluster) -> Result<SoakWorkloads> {
         for image in ["redis", "busybox"] {
             cluster.import(image)?;
@@ -51,7 +55,8 @@ impl SoakWorkloads {
         cluster.apply(&manifest::redis(1, "20s"))?;
         cluster.apply(&manifest::load("load", 1, &LOAD, 256, POLICY))?;
         let shell = manifest::shell("shell", 1, SHELL);
-        let volume = "        volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
+        let volume =
+            "        volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
         cluster.apply(&shell.replace("        resources:", volume))?;
         let watcher = &cluster.node_names()[0];
         for task in ["redis-0", "load-0", "shell-0"] {
@@ -71,10 +76,17 @@ impl SoakWorkloads {
         ["redis-0", "load-0", "shell-0"].map(str::to_owned).to_vec()
     }
 
-    /// Starts or stops the writer of a task that has a volume. It runs only while that task migrates, to leave CPU for the rest.
+    /// Starts or stops the writer of a task that has a volume. It runs only while that task
+    /// migrates, to leave CPU for the rest.
     pub(super) fn saturate_volume(&self, cluster: &Cluster, task: &str, is_on: bool) -> Result<()> {
         if task == "shell-0" {
-            cluster.ctl(&["exec", task, "--", if is_on { "touch" } else { "rm" }, "/dev/shm/busy"])?;
+            cluster.ctl(&[
+                "exec",
+                task,
+                "--",
+                if is_on { "touch" } else { "rm" },
+                "/dev/shm/busy",
+            ])?;
         }
         Ok(())
     }
@@ -91,8 +103,9 @@ impl SoakWorkloads {
             let printed = self.logs.entry(name.clone()).or_default();
             let log = cluster.ctl(&["logs", &name])?;
             let new = log.strip_prefix(printed.as_str());
-            let new =
-                new.with_context(|| format!("log of {name} lost content: was {printed:?}, now {log:?}"))?;
+            let new = new.with_context(|| {
+                format!("log of {name} lost content: was {printed:?}, now {log:?}")
+            })?;
             // Log lines may be dropped while the disk is full.
             if name == "shell-0" && fault != SoakFault::FullDisk {
                 let before = printed.lines().last();
@@ -131,7 +144,8 @@ fn wait_for_shell_count(cluster: &Cluster, before: u64) -> Result<u64> {
 fn check_consecutive<'l>(lines: impl Iterator<Item = &'l str>) -> Result<Option<u64>> {
     let mut last = None;
     for line in lines {
-        let number: Option<u64> = line.strip_prefix("count ").and_then(|number| number.parse().ok());
+        let number: Option<u64> =
+            line.strip_prefix("count ").and_then(|number| number.parse().ok());
         let number = number.with_context(|| format!("expected a counter line, got {line:?}"))?;
         ensure!(
             last.is_none_or(|last| number == last + 1),

@@ -1,12 +1,15 @@
-//! Uses the API with clients that aren't ours, and runs the examples. `make api-tools` installs the clients.
+//! Uses the API with clients that aren't ours, and runs the examples. `make api-tools` installs the
+//! clients.
 
-use crate::TWO_NODES;
+use std::path::PathBuf;
+use std::process::Command;
+
 use anyhow::{Context, Result, anyhow, ensure};
 use dray_e2e::cluster::{Cluster, built_binaries_dir, repository, with_cluster};
 use dray_local::DEFAULT_DIR;
 use serde_json::Value;
-use std::path::PathBuf;
-use std::process::Command;
+
+use crate::TWO_NODES;
 
 const CURL: &str = "curl --silent --show-error --noproxy '*' --cacert $DRAY_CERT_DIR/ca.pem";
 const IDENTITY: &str = "--cert $DRAY_CERT_DIR/cert.pem --key $DRAY_CERT_DIR/key.pem";
@@ -19,7 +22,8 @@ fn standard_clients_and_examples_work() -> Result<()> {
         grpc_clients_read_objects_and_errors(&shell)?;
         only_probes_need_no_certificate(&shell)?;
         bad_input_is_refused(&shell)?;
-        let kinds = "import dray; c = dray.connect(); print(list(c.list('BackupSchedule')), c.get('namespace', 'default'))";
+        let kinds = "import dray; c = dray.connect(); print(list(c.list('BackupSchedule')), \
+                     c.get('namespace', 'default'))";
         shell.expect(&format!("python -c \"{kinds}\""), &["[] metadata"])?;
         std::thread::scope(|scope| {
             let examples = [
@@ -27,15 +31,16 @@ fn standard_clients_and_examples_work() -> Result<()> {
                 scope.spawn(|| python_tour(&shell)),
                 scope.spawn(|| curl_tour(&shell)),
             ];
-            examples
-                .into_iter()
-                .try_for_each(|example| example.join().map_err(|_| anyhow!("an example has panicked"))?)
+            examples.into_iter().try_for_each(|example| {
+                example.join().map_err(|_| anyhow!("an example has panicked"))?
+            })
         })?;
         operators_script(cluster, &shell)
     })
 }
 
-/// Runs the `sh` blocks of `docs/users.md`, with a revocation in the middle of `logs -f` and `exec`.
+/// Runs the `sh` blocks of `docs/users.md`, with a revocation in the middle of `logs -f` and
+/// `exec`.
 #[test]
 fn users_guide_works_and_revocation_ends_streams() -> Result<()> {
     with_cluster("api-users", TWO_NODES, |cluster| {
@@ -91,8 +96,8 @@ fn go_example_works() -> Result<()> {
     })
 }
 
-/// Waits and watches don't end by themselves, the audit needs all nodes, and the run needs its user. A generated
-/// token would replace the certificate, and no request would reach its handler.
+/// Waits and watches don't end by themselves, the audit needs all nodes, and the run needs its
+/// user. A generated token would replace the certificate, and no request would reach its handler.
 #[test]
 #[ignore = "takes minutes: make test-api"]
 fn schemathesis_finds_no_server_error_or_undocumented_response() -> Result<()> {
@@ -117,11 +122,13 @@ fn grpc_clients_read_objects_and_errors(shell: &Shell) -> Result<()> {
         &format!("{grpcurl} -authority scheduler-1 $DRAY_SERVER dray.v1.NodeService/ListNodes"),
         &["node-2"],
     )?;
-    let missing = format!("! {grpcurl} -d '{{\"name\": \"nope\"}}' $DRAY_SERVER dray.v1.NodeService/GetNode");
+    let missing =
+        format!("! {grpcurl} -d '{{\"name\": \"nope\"}}' $DRAY_SERVER dray.v1.NodeService/GetNode");
     shell.expect(&missing, &["Code: NotFound", "google.rpc.ErrorInfo"])?;
 
     let buf = format!(
-        "buf curl --protocol grpc --cacert $DRAY_CERT_DIR/ca.pem {IDENTITY} https://$DRAY_SERVER/dray.v1.NodeService"
+        "buf curl --protocol grpc --cacert $DRAY_CERT_DIR/ca.pem {IDENTITY} \
+         https://$DRAY_SERVER/dray.v1.NodeService"
     );
     shell.expect(&format!("{buf}/ListNodes"), &["node-2"])?;
     shell.expect(
@@ -132,24 +139,39 @@ fn grpc_clients_read_objects_and_errors(shell: &Shell) -> Result<()> {
 
 fn only_probes_need_no_certificate(shell: &Shell) -> Result<()> {
     for (path, status) in [("healthz", 200), ("readyz", 200), ("v1/nodes", 401)] {
-        let script = format!("{CURL} --write-out ' status=%{{http_code}}' https://$DRAY_SERVER/{path}");
+        let script =
+            format!("{CURL} --write-out ' status=%{{http_code}}' https://$DRAY_SERVER/{path}");
         shell.expect(&script, &[&format!("status={status}")])?;
     }
-    let schema = format!("{CURL} {IDENTITY} --connect-to ::$DRAY_SERVER https://scheduler-1/openapi.json");
+    let schema =
+        format!("{CURL} {IDENTITY} --connect-to ::$DRAY_SERVER https://scheduler-1/openapi.json");
     shell.run(&format!("{schema} | cmp - proto/generated/openapi.json")).map(drop)
 }
 
 fn bad_input_is_refused(shell: &Shell) -> Result<()> {
     let level = |n: u32| format!("a{n}: &a{n} [{}]\n", vec![format!("*a{}", n - 1); 10].join(", "));
     let bomb = format!("a0: &a0 x\n{}", (1..=12).map(level).collect::<String>());
-    let unknown_field = dray_e2e::manifest::shell("bad", 1, "true").replace("replicas:", "replica:");
+    let unknown_field =
+        dray_e2e::manifest::shell("bad", 1, "true").replace("replicas:", "replica:");
     let json = "-X PUT -H 'Content-Type: application/json' --data-binary @$body";
     // Over HTTP/2, curl reports an error if the response ends before the upload does.
     let oversized = "--http1.1 -H 'Expect: 100-continue' --data-binary @$body";
     for (path, options, body, status, wanted) in [
         ("workloads/bad", json, "{\"metadata\": {", 400, "invalid JSON"),
-        ("workloads/bad", json, r#"{"metadata": {"name": "bad", "colour": 1}}"#, 400, "metadata.colour"),
-        ("manifests:apply", "--data-binary @$body", &unknown_field, 400, "manifests[0].spec.replica"),
+        (
+            "workloads/bad",
+            json,
+            r#"{"metadata": {"name": "bad", "colour": 1}}"#,
+            400,
+            "metadata.colour",
+        ),
+        (
+            "manifests:apply",
+            "--data-binary @$body",
+            &unknown_field,
+            400,
+            "manifests[0].spec.replica",
+        ),
         ("manifests:apply", "--data-binary @$body", &bomb, 400, "INVALID_FIELD"),
         ("manifests:apply", oversized, &"#".repeat(5 << 20), 413, "4 MiB"),
         ("tasks?pageToken=Zm9yZ2Vk", "", "", 400, "pageToken"),
@@ -158,11 +180,14 @@ fn bad_input_is_refused(shell: &Shell) -> Result<()> {
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, body)?;
         let curl = format!(
-            "{CURL} {IDENTITY} {options} --write-out '%{{http_code}}' \"https://$DRAY_SERVER/v1/{path}\""
+            "{CURL} {IDENTITY} {options} --write-out '%{{http_code}}' \
+             \"https://$DRAY_SERVER/v1/{path}\""
         );
         let printed = shell.run(&format!("body={}; {curl}", file.path().display()))?;
-        let (response, code) = printed.rsplit_once('\n').with_context(|| format!("{path}: {printed}"))?;
-        let error: Value = serde_json::from_str(response).with_context(|| format!("{path}: {printed}"))?;
+        let (response, code) =
+            printed.rsplit_once('\n').with_context(|| format!("{path}: {printed}"))?;
+        let error: Value =
+            serde_json::from_str(response).with_context(|| format!("{path}: {printed}"))?;
         let is_refused = code == status.to_string() && error["error"]["code"] == status;
         ensure!(
             is_refused && response.contains(wanted),
@@ -175,7 +200,8 @@ fn bad_input_is_refused(shell: &Shell) -> Result<()> {
 /// Runs the `sh` blocks of `docs/api.md`, which leave the workload `counter` running.
 fn guide(shell: &Shell) -> Result<()> {
     let page = std::fs::read_to_string(repository().join("docs/api.md"))?;
-    let script: String = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+    let script: String =
+        page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     let wanted = ["node-2\ncreated\n1\n", "count ", "TASK_PHASE_RUNNING", "}\n1\n"];
     shell.expect(&script.replace(DEFAULT_DIR, "$DRAY_LOCAL_DIR"), &wanted)
 }
@@ -206,15 +232,17 @@ fn curl_tour(shell: &Shell) -> Result<()> {
 /// Without `DRAY_SERVER`, the client uses the Unix socket.
 fn operators_script(cluster: &Cluster, shell: &Shell) -> Result<()> {
     let node = cluster.task("counter-0")?.node;
-    let script =
-        format!("DRAY_SERVER= examples/api/maintain_node.py --timeout 60 {node} -- echo maintenance");
+    let script = format!(
+        "DRAY_SERVER= examples/api/maintain_node.py --timeout 60 {node} -- echo maintenance"
+    );
     shell.expect(&script, &[&format!("{node} is drained\nmaintenance\n{node} is uncordoned")])?;
     ensure!(cluster.task("counter-0")?.node != node, "counter-0 is still on {node}");
     ensure!(cluster.nodes()?.iter().all(|node| !node.cordoned), "a node is still cordoned");
     Ok(())
 }
 
-/// Runs scripts in the repository's root, on a machine outside the cluster that has a user's certificate.
+/// Runs scripts in the repository's root, on a machine outside the cluster that has a user's
+/// certificate.
 struct Shell {
     dir: PathBuf,
     netns: PathBuf,
@@ -259,6 +287,8 @@ impl Shell {
     fn expect(&self, script: &str, wanted: &[&str]) -> Result<()> {
         let printed = self.run(script)?;
         let missing = wanted.iter().find(|wanted| !printed.contains(**wanted));
-        missing.map_or(Ok(()), |missing| Err(anyhow!("`{script}` didn't print {missing:?}:\n{printed}")))
+        missing.map_or(Ok(()), |missing| {
+            Err(anyhow!("`{script}` didn't print {missing:?}:\n{printed}"))
+        })
     }
 }

@@ -1,34 +1,41 @@
 //! The cluster takes scheduled backups itself, whichever scheduler leads.
 
-use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
-use dray_e2e::manifest::shell;
-use dray_e2e::wait;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
+use dray_e2e::manifest::shell;
+use dray_e2e::wait;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns the manifest of the secret `backup`.
 pub(crate) fn secret(namespace: &str, password: &str) -> String {
     format!(
-        "{{ apiVersion: dray/v1, kind: Secret, metadata: {{ name: backup, namespace: {namespace} }}, \
-         data: {{ RESTIC_PASSWORD: {password} }} }}"
+        "{{ apiVersion: dray/v1, kind: Secret, metadata: {{ name: backup, namespace: {namespace} \
+         }}, data: {{ RESTIC_PASSWORD: {password} }} }}"
     )
 }
 
 /// Returns the manifest of the schedule `all`, which uses [`secret`].
 pub(crate) fn schedule(namespace: &str, repository: &Path, settings: &str) -> String {
     format!(
-        "{{ apiVersion: dray/v1, kind: BackupSchedule, metadata: {{ name: all, namespace: {namespace} }}, \
-         spec: {{ repository: {repository:?}, secret: backup, createRepository: true, {settings} }} }}"
+        "{{ apiVersion: dray/v1, kind: BackupSchedule, metadata: {{ name: all, namespace: \
+         {namespace} }}, spec: {{ repository: {repository:?}, secret: backup, createRepository: \
+         true, {settings} }} }}"
     )
 }
 
 /// Waits until the schedule's `Ready` condition has `reason`, and a message that contains `text`.
-pub(crate) fn wait_for_condition(cluster: &Cluster, namespace: &str, reason: &str, text: &str) -> Result<()> {
+pub(crate) fn wait_for_condition(
+    cluster: &Cluster,
+    namespace: &str,
+    reason: &str,
+    text: &str,
+) -> Result<()> {
     wait::until_ok(&format!("the schedule to be {reason}"), WAIT_TIMEOUT, || {
         let shown = cluster.ctl(&["-n", namespace, "describe", "backupschedule", "all"])?;
         let status = shown.lines().find(|line| line.starts_with("Status:")).unwrap_or_default();
@@ -45,11 +52,13 @@ fn snapshots(repository: &Path) -> BTreeSet<OsString> {
 /// Starts a workload with a volume in the namespace `shop`, and runs a script in it.
 fn run_in_new_workload(cluster: &Cluster, name: &str, script: &str) -> Result<()> {
     let volumes = "volumes: [{ name: data, mountPath: /data, size: 16Mi }]\n        image:";
-    let manifest =
-        shell(name, 1, "trap 'exit 0' TERM; while sleep 0.1; do :; done").replace("image:", volumes);
+    let manifest = shell(name, 1, "trap 'exit 0' TERM; while sleep 0.1; do :; done")
+        .replace("image:", volumes);
     cluster.apply(&manifest.replace("metadata: {", "metadata: { namespace: shop,"))?;
     let task = format!("{name}-0.shop");
-    wait::until_ok(script, WAIT_TIMEOUT, || cluster.ctl(&["exec", &task, "--", "sh", "-c", script]).map(drop))
+    wait::until_ok(script, WAIT_TIMEOUT, || {
+        cluster.ctl(&["exec", &task, "--", "sh", "-c", script]).map(drop)
+    })
 }
 
 #[test]
@@ -83,7 +92,8 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
         cluster.leader_after(&leader)?;
         cluster.apply(&secret("shop", "guessed"))?;
         wait_for_condition(cluster, "shop", "Failed", "wrong password")?;
-        // A repository that has vanished isn't silently replaced, and a stale lock's SIGHUP kills no scheduler.
+        // A repository that has vanished isn't silently replaced, and a stale lock's SIGHUP kills
+        // no scheduler.
         let unmounted = cluster.dir().join("unmounted");
         std::fs::rename(&repository, &unmounted)?;
         cluster.apply(&secret("shop", "again"))?;
@@ -95,11 +105,24 @@ fn schedule_survives_its_leader_and_is_restored() -> Result<()> {
         ensure!(snapshots(&repository) == kept, "the new leader took a backup that wasn't due");
         cluster.ctl(&["local", "start", &leader])?;
         let events = cluster.ctl(&["-n", "shop", "get", "events", "-o", "json"])?;
-        ensure!(["BackupFailed", "BackupRecovered"].iter().all(|text| events.contains(text)), "{events}");
-        ensure!(["hunter2", "guessed", "\"Export\""].iter().all(|text| !events.contains(text)), "{events}");
+        ensure!(
+            ["BackupFailed", "BackupRecovered"].iter().all(|text| events.contains(text)),
+            "{events}"
+        );
+        ensure!(
+            ["hunter2", "guessed", "\"Export\""].iter().all(|text| !events.contains(text)),
+            "{events}"
+        );
 
-        let mut restore =
-            cluster.command(&["-n", "shop", "volume", "restore", "db-0/data", "--as", "copy-0/data"])?;
+        let mut restore = cluster.command(&[
+            "-n",
+            "shop",
+            "volume",
+            "restore",
+            "db-0/data",
+            "--as",
+            "copy-0/data",
+        ])?;
         restore.env("RESTIC_REPOSITORY", &repository).env("RESTIC_PASSWORD", "hunter2");
         let restored = restore.env("XDG_CACHE_HOME", cluster.dir().join("cache")).output()?;
         ensure!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));

@@ -1,6 +1,8 @@
 //! Load balancing with real containers, on nodes with enforced CPU and memory limits.
 
-use crate::TWO_NODES;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_limits};
@@ -9,14 +11,15 @@ use dray_e2e::view::Migration;
 use dray_e2e::wait;
 use dray_local::Member;
 use serde_json::{Value, json};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Script that waits for the file `/go`, then burns CPU for up to five minutes.
 const BURN_CPU_SCRIPT: &str =
     "until [ -e /go ]; do sleep 0.2; done; timeout 300 sh -c 'while :; do :; done'; sleep 9999";
-/// Script that allocates `first` MiB, waits for the file `/go`, then allocates `more` MiB at `rate` MiB/s.
+/// Script that allocates `first` MiB, waits for the file `/go`, then allocates `more` MiB at `rate`
+/// MiB/s.
 const GROW_MEMORY_SCRIPT: &str = "
 import os, sys, time
 first, more, rate = map(int, sys.argv[1:])
@@ -86,7 +89,11 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
         cluster.ctl(&["cordon", "node-2"])?;
         start(cluster, "limited", burner(&json!({ "limits": { "cpu": "60m" } })))?;
         // This task's CPU limit exceeds the node's, which cgroup v1 would reject.
-        start(cluster, "greedy", burner(&json!({ "requests": { "cpu": "60m" }, "limits": { "cpu": "1" } })))?;
+        start(
+            cluster,
+            "greedy",
+            burner(&json!({ "requests": { "cpu": "60m" }, "limits": { "cpu": "1" } })),
+        )?;
         cluster.ctl(&["uncordon", "node-2"])?;
         trigger_load(cluster, "limited-0")?;
         wait_for_output(cluster, &["top", "tasks"], "(at limit)")?;
@@ -94,7 +101,11 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
         for number in 1..=3 {
             let socket = cluster.layout().socket(Member::scheduler(number));
             let on = |args: &[&str], expected| {
-                wait_for_output(cluster, &[args, &["--socket", &socket.to_string_lossy()]].concat(), expected)
+                wait_for_output(
+                    cluster,
+                    &[args, &["--socket", &socket.to_string_lossy()]].concat(),
+                    expected,
+                )
             };
             on(&["why", "limited-0"], "node-1 has too little contention")?;
             on(&["get", "node", "node-1", "-o", "json"], "\"used\"")?;
@@ -110,8 +121,8 @@ fn rebalances_hot_node_but_ignores_throttled_task() -> Result<()> {
     })
 }
 
-/// Starts two tasks on one node: a database that stays within its memory request, and a task that can grow
-/// far beyond its request.
+/// Starts two tasks on one node: a database that stays within its memory request, and a task that
+/// can grow far beyond its request.
 fn database_and_grower(cluster: &Cluster, mib_per_second: &str) -> Result<()> {
     let python = |arguments: [&str; 3], resources: Value| json!({ "image": "python:3.11", "user": "0", "command": ["python3", "-c", GROW_MEMORY_SCRIPT], "args": arguments, "resources": resources });
     cluster.import("python")?;
@@ -165,7 +176,8 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
             start(cluster, name, container.clone())?;
         }
         cluster.ctl(&["uncordon", "node-2"])?;
-        let class = |task| cluster.cgroup_files(task, "cpu", &["cpu.idle", "cpu.shares", "cpu.weight"]);
+        let class =
+            |task| cluster.cgroup_files(task, "cpu", &["cpu.idle", "cpu.shares", "cpu.weight"]);
         let normal = class("neighbor-0")?;
         let weight = |class: &[String]| class[1].trim().parse::<u64>();
         start(cluster, "unreserved", burner(&json!({})))?;
@@ -174,11 +186,15 @@ fn neighbors_yield_cpu_only_during_freeze() -> Result<()> {
             "a task without a CPU request must have a lower weight than one with a request"
         );
         for kills_agent in [true, false] {
-            let pause = cluster.failpoint("node-1", FaultPoint::SourceFrozen, FaultAction::Pause)?;
+            let pause =
+                cluster.failpoint("node-1", FaultPoint::SourceFrozen, FaultAction::Pause)?;
             let name = cluster.migrate("frozen-0", "node-2")?;
             pause.wait_reached()?;
             let during = (class("neighbor-0")?, class("frozen-0")?);
-            ensure!(during.0[0].trim() == "1" && weight(&during.1)? > weight(&normal)?, "{during:?}");
+            ensure!(
+                during.0[0].trim() == "1" && weight(&during.1)? > weight(&normal)?,
+                "{during:?}"
+            );
             if kills_agent {
                 cluster.kill("node-1")?;
             }
@@ -240,7 +256,8 @@ fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
         cluster.kill(&leader)?;
         cluster.leader_after(&leader)?;
         let node = wait::until("usage metrics on the new leader", WAIT_TIMEOUT, || {
-            Ok(Some(cluster.ctl(&["why", &migration.target])?).filter(|output| output.contains("web-0 (")))
+            Ok(Some(cluster.ctl(&["why", &migration.target])?)
+                .filter(|output| output.contains("web-0 (")))
         })?;
         println!("{node}");
         wait_for_output(cluster, &["why", "web-0"], "MiB of memory")?;
@@ -249,8 +266,8 @@ fn campaign_rules_capacity_autoscaling_and_leader_change() -> Result<()> {
     })
 }
 
-/// Taints each node in turn to force automatic migrations, while clients increment Redis counters and SQLite
-/// checks its own integrity.
+/// Taints each node in turn to force automatic migrations, while clients increment Redis counters
+/// and SQLite checks its own integrity.
 #[test]
 #[ignore = "takes minutes"]
 fn campaign_automatic_migrations() -> Result<()> {
@@ -308,7 +325,10 @@ fn campaign_automatic_migrations() -> Result<()> {
         }
         for task in ["sqlite-0", "sqlite-1"] {
             let log = cluster.ctl(&["logs", task])?;
-            ensure!(!log.is_empty() && log.lines().all(|line| line.starts_with("good ")), "{task}: {log}");
+            ensure!(
+                !log.is_empty() && log.lines().all(|line| line.starts_with("good ")),
+                "{task}: {log}"
+            );
         }
         ensure!(cluster.tasks()?.iter().all(|task| task.restarts == 0), "{:?}", cluster.tasks()?);
         let errors: Vec<_> = clients.into_iter().flat_map(|client| client.stop().errors).collect();
@@ -317,7 +337,8 @@ fn campaign_automatic_migrations() -> Result<()> {
     })
 }
 
-/// Waits until the balancer has started no migration for two rounds. Returns the total number of migrations.
+/// Waits until the balancer has started no migration for two rounds. Returns the total number of
+/// migrations.
 fn wait_for_idle_balancer(cluster: &Cluster) -> Result<u32> {
     let finished_count = || {
         let all = cluster.migrations()?;

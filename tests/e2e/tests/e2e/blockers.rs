@@ -1,7 +1,10 @@
-//! Processes that are hard to migrate (`blockers.py`) either migrate intact, or are rejected before the
-//! freeze with a message that names the blocker.
+//! Processes that are hard to migrate (`blockers.py`) either migrate intact, or are rejected before
+//! the freeze with a message that names the blocker.
 
-use crate::TWO_NODES;
+use std::io::Read;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_criu, with_handover};
@@ -9,9 +12,8 @@ use dray_e2e::{short_or_full, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-use std::io::Read;
-use std::process::{Child, Stdio};
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -19,8 +21,15 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
     with_criu("hard", TWO_NODES, |cluster| {
         cluster.import("python")?;
-        let cases =
-            ["few_files", "loopback", "locks", "closed_peers", "spawns", "silent_client", "in_volume"];
+        let cases = [
+            "few_files",
+            "loopback",
+            "locks",
+            "closed_peers",
+            "spawns",
+            "silent_client",
+            "in_volume",
+        ];
         let task = &start(cluster, "hard", &cases)?;
         for step in ["nothing", "connect", "speak"] {
             touch(cluster, task, step)?;
@@ -39,7 +48,8 @@ fn local_connections_and_locks_survive_migration_and_crashes() -> Result<()> {
             drop(failpoint);
             cluster.up()?;
             println!("killed at {point:?}: {}", cluster.wait_for_migration(&migration)?.phase);
-            wait_for_self_checks(cluster, task).with_context(|| format!("after a crash at {point:?}"))?;
+            wait_for_self_checks(cluster, task)
+                .with_context(|| format!("after a crash at {point:?}"))?;
         }
         Ok(())
     })
@@ -74,19 +84,20 @@ fn cluster_cpu_baseline_applies_unless_the_workload_has_its_own() -> Result<()> 
         cluster.import("busybox")?;
         cluster.configure("scheduler-1", "cpu_baseline = 'x86-64-v2'")?;
         let apply = |name: &str, baseline: Option<&str>, systemd: bool| {
-            let container = json!({"image": "busybox:1", "command": ["sleep", "600"], "systemd": systemd});
+            let container =
+                json!({"image": "busybox:1", "command": ["sleep", "600"], "systemd": systemd});
             let template = json!({"cpuBaseline": baseline, "containers": [container]});
             let metadata = json!({"name": name});
             let spec = json!({"template": template});
-            let manifest =
-                json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec});
+            let manifest = json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec});
             cluster.apply(&manifest.to_string())
         };
         for (name, baseline, systemd) in
             [("default", None, false), ("own", Some("native"), false), ("system", None, true)]
         {
             wait::until_ok("the scheduler", WAIT_TIMEOUT, || apply(name, baseline, systemd))?;
-            let read = || cluster.ctl(&["exec", &format!("{name}-0"), "--", "cat", "/proc/1/environ"]);
+            let read =
+                || cluster.ctl(&["exec", &format!("{name}-0"), "--", "cat", "/proc/1/environ"]);
             let env = wait::until("the task", WAIT_TIMEOUT, || read().map(Some))?;
             ensure!(env.contains("-AVX2") == (name == "default"), "{name}: {env}");
         }
@@ -125,8 +136,8 @@ fn delegated_cgroups_migrate_unless_frozen() -> Result<()> {
             "exec's cgroup"
         );
         touch(cluster, task, "freeze")?;
-        let ended =
-            cluster.wait_for_migration(&cluster.migrate(task, &source_and_target(cluster, task)?.1)?)?;
+        let ended = cluster
+            .wait_for_migration(&cluster.migrate(task, &source_and_target(cluster, task)?.1)?)?;
         ensure!(ended.failure.contains("has set /sys/fs/cgroup/idle/cgroup.freeze"), "{ended:?}");
         // The audit finds a cgroup that couldn't be removed.
         touch(cluster, task, "hide")?;
@@ -152,17 +163,24 @@ fn large_shared_memory_is_precopied_and_counts_against_the_limit() -> Result<()>
     with_criu("memfds", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "memfds", &["memfds", "deleted_files"])?;
-        for flags in
-            [["--verify", "contents"], ["--mode", "postcopy"], ["--mode", "stopcopy"], ["--mode", "auto"]]
-        {
+        for flags in [
+            ["--verify", "contents"],
+            ["--mode", "postcopy"],
+            ["--mode", "stopcopy"],
+            ["--mode", "auto"],
+        ] {
             let name = cluster.migrate_with(task, &source_and_target(cluster, task)?.1, &flags)?;
             let ended = cluster.wait_for_migration(&name)?;
             ensure!(ended.phase == "cleaned", "{flags:?}: {ended:?}");
             // CRIU's images have at most the memfd that keeps shrinking.
-            ensure!(ended.sent.checkpoint < 8 << 20 || flags[1] == "stopcopy", "{flags:?}: {ended:?}");
+            ensure!(
+                ended.sent.checkpoint < 8 << 20 || flags[1] == "stopcopy",
+                "{flags:?}: {ended:?}"
+            );
             wait_for_self_checks(cluster, task).with_context(|| format!("after {flags:?}"))?;
             let stat = cluster.cgroup_files(task, "memory", &["memory.stat"])?.concat();
-            let charged = stat.lines().find_map(|line| line.strip_prefix("shmem ")?.parse::<u64>().ok());
+            let charged =
+                stat.lines().find_map(|line| line.strip_prefix("shmem ")?.parse::<u64>().ok());
             ensure!(charged >= Some(40 << 20), "{flags:?}: {stat}");
         }
         Ok(())
@@ -178,13 +196,19 @@ fn campaign_huge_pages_are_precopied() -> Result<()> {
     let result = with_criu("huge", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let task = &start(cluster, "huge", &["huge_pages"])?;
-        for flags in
-            [["--verify", "contents"], ["--mode", "postcopy"], ["--mode", "stopcopy"], ["--mode", "auto"]]
-        {
+        for flags in [
+            ["--verify", "contents"],
+            ["--mode", "postcopy"],
+            ["--mode", "stopcopy"],
+            ["--mode", "auto"],
+        ] {
             let name = cluster.migrate_with(task, &source_and_target(cluster, task)?.1, &flags)?;
             let ended = cluster.wait_for_migration(&name)?;
             ensure!(ended.phase == "cleaned", "{flags:?}: {ended:?}");
-            ensure!(ended.sent.checkpoint < 4 << 20 || flags[1] == "stopcopy", "{flags:?}: {ended:?}");
+            ensure!(
+                ended.sent.checkpoint < 4 << 20 || flags[1] == "stopcopy",
+                "{flags:?}: {ended:?}"
+            );
             wait_for_self_checks(cluster, task).with_context(|| format!("after {flags:?}"))?;
         }
         Ok(())
@@ -204,9 +228,13 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
         let drain = ["drain", &source, "--timeout", "100s"];
         let refused = cluster.ctl_refused(&drain, b"")?;
         ensure!(refused.contains("POSIX message queue"), "{refused}");
-        ensure!(cluster.migrations()?.is_empty(), "the drain tried to migrate a task with a known blocker");
+        ensure!(
+            cluster.migrations()?.is_empty(),
+            "the drain tried to migrate a task with a known blocker"
+        );
         touch(cluster, task, "close")?;
-        let ended = wait::until("the exec command to be ended", 2 * WAIT_TIMEOUT, || Ok(exec.try_wait()?))?;
+        let ended =
+            wait::until("the exec command to be ended", 2 * WAIT_TIMEOUT, || Ok(exec.try_wait()?))?;
         let said = String::from_utf8(exec.wait_with_output()?.stderr)?;
         ensure!(!ended.success() && said.contains("its task is migrating"), "{said}");
         ensure!(!said.contains("connection lost"), "{said}");
@@ -219,13 +247,20 @@ fn drain_knows_blockers_and_waits_for_transient_ones() -> Result<()> {
             std::fs::read_to_string(format!("/proc/{pid}/status"))
                 .is_ok_and(|text| text.contains(&format!("\t{pid}\t2\n")))
         };
-        let pid =
-            cluster.processes_of(task)?.into_values().flatten().find(is_limited).context("no process 2")?;
+        let pid = cluster
+            .processes_of(task)?
+            .into_values()
+            .flatten()
+            .find(is_limited)
+            .context("no process 2")?;
         kill(Pid::from_raw(pid), Signal::SIGKILL)?;
         cluster.ctl(&drain)?;
         ensure!(cluster.task(task)?.node == target, "{:?}", cluster.migrations()?);
         ensure!(cluster.migrations()?.len() == 1, "the drain needed several attempts");
-        ensure!(cluster.events()?.iter().any(|event| event.reason == "MigrationWaiting"), "no event");
+        ensure!(
+            cluster.events()?.iter().any(|event| event.reason == "MigrationWaiting"),
+            "no event"
+        );
         wait_for_row(cluster, &["yes"])
     })
 }
@@ -243,7 +278,10 @@ fn job_left_behind_by_a_terminal_migrates() -> Result<()> {
             .output()?;
         ensure!(exec.status.success(), "{exec:?}");
         cluster.migrate_and_wait(task, &source_and_target(cluster, task)?.1)?;
-        ensure!(cluster.processes_of(task)?.into_values().flatten().count() == 2, "the job is gone");
+        ensure!(
+            cluster.processes_of(task)?.into_values().flatten().count() == 2,
+            "the job is gone"
+        );
         Ok(())
     })
 }
@@ -254,19 +292,29 @@ fn long_freeze_is_refused_or_aborted() -> Result<()> {
         cluster.import("python")?;
         let task = &start(cluster, "long", &["zombies", "sleepers"])?;
         let (source, target) = source_and_target(cluster, task)?;
-        let attempt =
-            |flags: &[&str]| cluster.wait_for_migration(&cluster.migrate_with(task, &target, flags)?);
+        let attempt = |flags: &[&str]| {
+            cluster.wait_for_migration(&cluster.migrate_with(task, &target, flags)?)
+        };
         let refused = attempt(&["--downtime-budget", "100ms"])?;
-        ensure!(refused.failure.contains("mostly for its 3000 zombies") && refused.bytes == 0, "{refused:?}");
+        ensure!(
+            refused.failure.contains("mostly for its 3000 zombies") && refused.bytes == 0,
+            "{refused:?}"
+        );
         touch(cluster, task, "reap")?;
         // CRIU is stopped at its start, and the task runs again although the restore never ends.
         for point in [FaultPoint::SourceDumping, FaultPoint::TargetRestoring] {
             let node = if point.is_on_source() { &source } else { &target };
             let failpoint = cluster.failpoint(node, point, FaultAction::Pause)?;
-            let name =
-                cluster.migrate_with(task, &target, &["--downtime-budget", "1s", "--max-downtime", "2s"])?;
+            let name = cluster.migrate_with(
+                task,
+                &target,
+                &["--downtime-budget", "1s", "--max-downtime", "2s"],
+            )?;
             let aborted = cluster.wait_for_migration(&name)?;
-            ensure!(aborted.failure.contains("exceeded the maxDowntime of 2s"), "{point:?}: {aborted:?}");
+            ensure!(
+                aborted.failure.contains("exceeded the maxDowntime of 2s"),
+                "{point:?}: {aborted:?}"
+            );
             if point.is_on_source() {
                 drop(failpoint);
             }
@@ -291,8 +339,10 @@ fn wait_for_row(cluster: &Cluster, words: &[&str]) -> Result<()> {
 /// Starts an `exec` command that runs until `/tmp/end` appears.
 fn spawn_exec(cluster: &Cluster, task: &str) -> Result<Child> {
     let mut command = cluster.command(&["exec", task, "--", "sh", "-c"])?;
-    let mut exec =
-        command.arg("echo; until [ -e /tmp/end ]; do sleep 1; done").stdout(Stdio::piped()).spawn()?;
+    let mut exec = command
+        .arg("echo; until [ -e /tmp/end ]; do sleep 1; done")
+        .stdout(Stdio::piped())
+        .spawn()?;
     exec.stdout.as_mut().context("no pipe")?.read_exact(&mut [0])?;
     Ok(exec)
 }
@@ -324,14 +374,21 @@ fn blockers_are_reported_before_freeze() -> Result<()> {
             "jail",
             &[("deleted_root", "has changed its root directory to /tmp/jail (deleted)")],
         )?;
-        check_dry_run_reports(cluster, "headless", &[("exited_main_thread", "its main thread exited")])?;
+        check_dry_run_reports(
+            cluster,
+            "headless",
+            &[("exited_main_thread", "its main thread exited")],
+        )?;
         let task = &start(cluster, "late", &["late_pipe"])?;
-        let mut exec = check_late_blocker(cluster, task, "from outside the container (exec)", || {
-            spawn_exec(cluster, task)
-        })?;
+        let mut exec =
+            check_late_blocker(cluster, task, "from outside the container (exec)", || {
+                spawn_exec(cluster, task)
+            })?;
         touch(cluster, task, "end")?;
         ensure!(exec.wait()?.success(), "the exec command didn't survive the aborted migration");
-        check_late_blocker(cluster, task, "a pipe created with O_DIRECT", || touch(cluster, task, "pipe"))
+        check_late_blocker(cluster, task, "a pipe created with O_DIRECT", || {
+            touch(cluster, task, "pipe")
+        })
     })
 }
 
@@ -348,8 +405,9 @@ fn state_that_criu_mishandles_aborts_migration() -> Result<()> {
             ("thread_of_32_bits", "in 32-bit mode"),
         ] {
             let task = &start(cluster, &case.replace('_', "-"), &[case])?;
-            let ended =
-                cluster.wait_for_migration(&cluster.migrate(task, &source_and_target(cluster, task)?.1)?)?;
+            let ended = cluster.wait_for_migration(
+                &cluster.migrate(task, &source_and_target(cluster, task)?.1)?,
+            )?;
             ensure!(ended.failure.contains(expected), "{case}: {ended:?}");
             wait_for_self_checks(cluster, task)?;
         }
@@ -364,8 +422,10 @@ fn pre_restore_waits_for_vfork_and_refuses_a_modified_vdso() -> Result<()> {
         let task = &start(cluster, "spawns", &["spawns", "forged_vdso"])?;
 
         // Only a freeze that has stopped all threads finds the vDSO.
-        let refusal = cluster
-            .wait_for_output(&["migrate", task, "--wait", "--engine=prerestore"], "a modified vDSO")?;
+        let refusal = cluster.wait_for_output(
+            &["migrate", task, "--wait", "--engine=prerestore"],
+            "a modified vDSO",
+        )?;
         let migrations = format!("{:?}", cluster.migrations()?);
         ensure!(!migrations.contains("didn't stop"), "{refusal}: {migrations}");
         wait_for_self_checks(cluster, task)
@@ -377,12 +437,15 @@ fn check_dry_run_reports(cluster: &Cluster, name: &str, cases: &[(&str, &str)]) 
     let output = cluster.ctl_output(&["migrate", &task, "--dry-run"], b"")?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     let missing: Vec<_> = cases.iter().filter(|(_, expected)| !text.contains(expected)).collect();
-    ensure!(missing.is_empty() && !text.contains("is outside the container"), "{missing:?}: {text}");
+    ensure!(
+        missing.is_empty() && !text.contains("is outside the container"),
+        "{missing:?}: {text}"
+    );
     Ok(())
 }
 
-/// Calls `make` to create a blocker after pre-copy has converged, and checks that the migration aborts
-/// without freezing the task.
+/// Calls `make` to create a blocker after pre-copy has converged, and checks that the migration
+/// aborts without freezing the task.
 fn check_late_blocker<T>(
     cluster: &Cluster,
     task: &str,
@@ -407,7 +470,8 @@ fn touch(cluster: &Cluster, task: &str, name: &str) -> Result<()> {
     wait_for_self_checks(cluster, task)
 }
 
-/// Starts a task that runs the `blockers.py` functions named in `cases`, and returns the task's name.
+/// Starts a task that runs the `blockers.py` functions named in `cases`, and returns the task's
+/// name.
 fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
     let container = json!({
         "name": "main", "image": "python:3.11", "user": "0",
@@ -419,15 +483,14 @@ fn start(cluster: &Cluster, name: &str, cases: &[&str]) -> Result<String> {
         "migration": {"downtimeBudget": "5s", "allowFileRenumbering": true},
         "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},
     });
-    let manifest =
-        json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec});
+    let manifest = json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": name}, "spec": spec});
     cluster.apply(&manifest.to_string())?;
     let task = format!("{name}-0");
     wait_for_self_checks(cluster, &task).map(|()| task)
 }
 
-/// Waits for five more rounds of the script's self-checks, which read more from a connection than its buffers
-/// hold.
+/// Waits for five more rounds of the script's self-checks, which read more from a connection than
+/// its buffers hold.
 fn wait_for_self_checks(cluster: &Cluster, task: &str) -> Result<()> {
     let mut first = None;
     wait::until(&format!("{task} to make progress"), WAIT_TIMEOUT, || {
@@ -440,6 +503,7 @@ fn wait_for_self_checks(cluster: &Cluster, task: &str) -> Result<()> {
 /// Returns the task's node and the other node.
 fn source_and_target(cluster: &Cluster, task: &str) -> Result<(String, String)> {
     let home = cluster.task(task)?.node;
-    let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+    let away =
+        cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
     Ok((home, away))
 }

@@ -1,16 +1,19 @@
-//! Support bundles (`clusterctl debug bundle`) capture the state of a degraded cluster and redact secrets.
+//! Support bundles (`clusterctl debug bundle`) capture the state of a degraded cluster and redact
+//! secrets.
 
-use crate::QUORUM;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
-use dray_e2e::manifest::shell;
-use dray_e2e::wait;
-use serde_json::Value;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::shell;
+use dray_e2e::wait;
+use serde_json::Value;
+
+use crate::QUORUM;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const SECRET: &str = "e2e-password-9f3b";
@@ -49,7 +52,9 @@ fn start_workloads(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     let env = format!("        env: [{{ name: TOKEN, value: {SECRET} }}]\n        resources:");
     cluster.apply(&shell("tells", 1, LEAK_SECRET_SCRIPT).replace("        resources:", &env))?;
-    cluster.apply(&shell("fails", 1, "echo here; exit 3").replace("backoff:", "mode: never, backoff:"))?;
+    cluster.apply(
+        &shell("fails", 1, "echo here; exit 3").replace("backoff:", "mode: never, backoff:"),
+    )?;
     let source = cluster.wait_running("tells-0")?.node;
     let target = cluster.node_names().into_iter().find(|node| *node != source).context("nodes")?;
     cluster.migrate_and_wait("tells-0", &target)?;
@@ -62,7 +67,8 @@ fn start_workloads(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// Extracts the archive and returns its files, keyed by their paths relative to its top-level directory.
+/// Extracts the archive and returns its files, keyed by their paths relative to its top-level
+/// directory.
 fn unpack(archive: &Path, to: &Path) -> Result<BTreeMap<String, Vec<u8>>> {
     let status = Command::new("tar")
         .arg("-xzf")
@@ -100,28 +106,47 @@ fn check_redacted(files: &BTreeMap<String, Vec<u8>>) -> Result<()> {
 
 fn check_complete(files: &BTreeMap<String, Vec<u8>>, dead: &str) -> Result<()> {
     let text = |name: &str| -> Result<String> {
-        let content = files.get(name).with_context(|| format!("no {name} in {:?}", files.keys()))?;
+        let content =
+            files.get(name).with_context(|| format!("no {name} in {:?}", files.keys()))?;
         Ok(String::from_utf8_lossy(content).into_owned())
     };
     let json = |name: &str| -> Result<Value> { Ok(serde_json::from_str(&text(name)?)?) };
-    for (list, count) in [("workloads", 2), ("tasks", 2), ("nodes", 3), ("migrations", 1), ("images", 1)] {
+    for (list, count) in
+        [("workloads", 2), ("tasks", 2), ("nodes", 3), ("migrations", 1), ("images", 1)]
+    {
         let items = json(&format!("{list}.json"))?["items"].as_array().map_or(0, Vec::len);
         ensure!(items == count, "{items} {list}");
     }
-    ensure!(json("events.json")?["items"].as_array().is_some_and(|events| !events.is_empty()), "no events");
-    ensure!(text("workloads.json")?.contains("TOKEN"), "the environment variable's name is missing");
+    ensure!(
+        json("events.json")?["items"].as_array().is_some_and(|events| !events.is_empty()),
+        "no events"
+    );
+    ensure!(
+        text("workloads.json")?.contains("TOKEN"),
+        "the environment variable's name is missing"
+    );
     ensure!(json("version.json")?["server"].is_string(), "the server version is missing");
     let status = json("status.json")?;
     let schedulers = status["schedulers"].as_array().context("no schedulers")?;
     let gone = schedulers.iter().filter(|scheduler| scheduler["reachable"] == false);
     let gone: Vec<_> = gone.map(|scheduler| format!("scheduler-{}", scheduler["id"])).collect();
     ensure!(gone == [dead], "unexpected unreachable schedulers: {gone:?}");
-    ensure!(text("describe/task-fails-0.txt")?.contains("code 3"), "{}", text("describe/task-fails-0.txt")?);
+    ensure!(
+        text("describe/task-fails-0.txt")?.contains("code 3"),
+        "{}",
+        text("describe/task-fails-0.txt")?
+    );
     let log = text("logs/tells-0.log")?;
-    ensure!(log.contains("stdout token is <redacted>") && log.contains("stderr <redacted>"), "{log:?}");
+    ensure!(
+        log.contains("stdout token is <redacted>") && log.contains("stderr <redacted>"),
+        "{log:?}"
+    );
     ensure!(text("logs/fails-0.log")?.contains("here"), "{:?}", text("logs/fails-0.log")?);
     for daemon in ["scheduler-1", "scheduler-2", "scheduler-3", "node-1", "node-2", "node-3"] {
-        ensure!(!text(&format!("daemons/{daemon}.log"))?.is_empty(), "the log of {daemon} is empty");
+        ensure!(
+            !text(&format!("daemons/{daemon}.log"))?.is_empty(),
+            "the log of {daemon} is empty"
+        );
     }
     ensure!(!files.contains_key("errors.txt"), "{}", text("errors.txt")?);
     Ok(())

@@ -1,17 +1,19 @@
 //! Certificates are renewed, revoked and rotated under a client, and users are revoked.
 
-use crate::{QUORUM, THREE_NODES, TWO_NODES};
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::link::BandwidthLimit;
 use dray_e2e::manifest::{COUNTER_SCRIPT, redis, shell};
 use dray_e2e::{short_or_full, wait};
-use std::collections::BTreeSet;
-use std::fs;
-use std::io::{BufRead, BufReader};
-use std::path::PathBuf;
-use std::time::Duration;
+
+use crate::{QUORUM, THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -70,11 +72,20 @@ fn certificates_of_seconds_are_renewed() -> Result<()> {
 fn cluster_key_is_rotated_under_load() -> Result<()> {
     with_cluster("key-rotated", QUORUM, |cluster| {
         let client = start_client(cluster)?;
-        cluster.ctl_with_stdin(&["secret", "create", "db", "--from-literal", "password=hunter2"], b"")?;
+        cluster.ctl_with_stdin(
+            &["secret", "create", "db", "--from-literal", "password=hunter2"],
+            b"",
+        )?;
         cluster.kill("node-3")?;
         for number in 2..=short_or_full(2, 5) {
             let mut rotate = cluster.command(&["cluster", "rotate-key", "--no-wait"])?;
-            ensure!(rotate.env("DRAY_CONFIG", cluster.dir().join("config.yaml")).output()?.status.success());
+            ensure!(
+                rotate
+                    .env("DRAY_CONFIG", cluster.dir().join("config.yaml"))
+                    .output()?
+                    .status
+                    .success()
+            );
             let key_number =
                 || cluster.ctl_output(&["cluster", "status", "-o", "jsonpath={.keyNumber}"], b"");
             while String::from_utf8(key_number()?.stdout)?.trim() != number.to_string() {
@@ -111,8 +122,14 @@ fn revocation_ends_a_transfer_between_agents() -> Result<()> {
         })?;
         cluster.ctl(&["node", "revoke", "node-2"])?;
         wait::until_ok("both agents to notice", WAIT_TIMEOUT, || {
-            ensure!(cluster.log("node-1")?.contains("closing a connection"), "node-1 is still connected");
-            ensure!(cluster.log("node-2")?.contains("if the node was revoked"), "node-2 doesn't say why");
+            ensure!(
+                cluster.log("node-1")?.contains("closing a connection"),
+                "node-1 is still connected"
+            );
+            ensure!(
+                cluster.log("node-2")?.contains("if the node was revoked"),
+                "node-2 doesn't say why"
+            );
             Ok(())
         })?;
         drop(slow);
@@ -133,7 +150,8 @@ fn revoked_user_stops_following_logs() -> Result<()> {
         cluster.wait_running("counter-0")?;
         cluster.ctl(&["user", "add", "alice", "--role", "viewer"])?;
         let token = cluster.ctl(&["token", "create", "alice", "--renewable"])?;
-        let renewal = cluster.command(&["token", "renew"])?.env("DRAY_TOKEN", token.trim()).output()?;
+        let renewal =
+            cluster.command(&["token", "renew"])?.env("DRAY_TOKEN", token.trim()).output()?;
         ensure!(renewal.status.success(), "{renewal:?}");
 
         let mut follow = cluster.command(&["logs", "-f", "counter-0", "--timeout", "60s"])?;

@@ -1,14 +1,16 @@
 //! Checkpoints: rolling a task back, resuming it on another node, and cloning it.
 
-use crate::{THREE_NODES, TWO_NODES};
+use std::io::{BufRead, BufReader, Write};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{load, redis, shell};
 use dray_e2e::view::Checkpoint;
 use dray_e2e::wait;
-use std::io::{BufRead, BufReader, Write};
-use std::time::Duration;
+
+use crate::{THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// Maximum time from the loss of a node until its tasks run on another node.
@@ -16,11 +18,13 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 const REDIS_PORT: u16 = 6379;
 
 /// Script that keeps a counter in memory, in its root file system and in a volume.
-const COUNTER_SCRIPT: &str = "n=0; trap 'exit 1' TERM; \
-    while true; do n=$((n+1)); echo $n >/new; mv /new /n; echo $n >/data/new; mv /data/new /data/n; sleep 0.05; done";
+const COUNTER_SCRIPT: &str = "n=0; trap 'exit 1' TERM; while true; do n=$((n+1)); echo $n >/new; \
+                              mv /new /n; echo $n >/data/new; mv /data/new /data/n; sleep 0.05; \
+                              done";
 
 fn counter() -> String {
-    let volume = "        volumes: [{ name: data, mountPath: /data, size: 1Gi }]\n        resources:";
+    let volume =
+        "        volumes: [{ name: data, mountPath: /data, size: 1Gi }]\n        resources:";
     shell("counter", 1, COUNTER_SCRIPT).replace("        resources:", volume)
 }
 
@@ -72,13 +76,25 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
         cluster.apply(&counter())?;
         let before = cluster.wait_running("counter-0")?;
         let at_least = wait_for_count_above(cluster, 20)?;
-        cluster.ctl(&["checkpoint", "create", "counter-0", "--name", "early", "--leave-running"])?;
+        cluster.ctl(&[
+            "checkpoint",
+            "create",
+            "counter-0",
+            "--name",
+            "early",
+            "--leave-running",
+        ])?;
         let at_most = read_counts(cluster)?.0;
         ready(cluster, "early")?;
         let listed = cluster.ctl(&["checkpoint", "list"])?;
-        ensure!(listed.lines().any(|l| l.starts_with("early ") && l.contains(" Ready ")), "{listed}");
+        ensure!(
+            listed.lines().any(|l| l.starts_with("early ") && l.contains(" Ready ")),
+            "{listed}"
+        );
         let described = cluster.ctl(&["checkpoint", "describe", "early"])?;
-        for part in ["counter-0 (revision 1, epoch 1)", "left running", &before.node, "checkpoint/early"] {
+        for part in
+            ["counter-0 (revision 1, epoch 1)", "left running", &before.node, "checkpoint/early"]
+        {
             ensure!(described.contains(part), "{part:?} isn't in {described}");
         }
         let later = wait_for_count_above(cluster, at_most + 100)?;
@@ -94,11 +110,15 @@ fn restore_rolls_back_memory_and_files() -> Result<()> {
             volume.abs_diff(own) <= 40,
             "the count is {own} in the root file system but {volume} in the volume"
         );
-        ensure!(after.epoch > before.epoch && after.ip == before.ip && after.restarts == 0, "{after:?}");
+        ensure!(
+            after.epoch > before.epoch && after.ip == before.ip && after.restarts == 0,
+            "{after:?}"
+        );
         wait_for_count_above(cluster, own)?;
         cluster.audit()?;
         // A restored task can be migrated like any other.
-        let target = cluster.node_names().into_iter().find(|node| *node != after.node).context("nodes")?;
+        let target =
+            cluster.node_names().into_iter().find(|node| *node != after.node).context("nodes")?;
         cluster.migrate_and_wait("counter-0", &target)?;
         cluster.ctl(&["checkpoint", "delete", "early"])?;
         Ok(())
@@ -111,7 +131,8 @@ fn connections_survive_checkpoint_but_not_restore() -> Result<()> {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
         let home = cluster.wait_running("redis-0")?.node;
-        let watcher = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
+        let watcher =
+            cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         redis_command(cluster, "redis-0", &watcher, "SET key before")?;
         let counting = cluster.start_counter("redis-0", &watcher)?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "one", "--leave-running"])?;
@@ -145,7 +166,8 @@ fn suspended_task_resumes_on_another_node() -> Result<()> {
         cluster.import("redis")?;
         cluster.apply(&redis(1, "20s"))?;
         let home = cluster.wait_running("redis-0")?.node;
-        let watcher = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
+        let watcher =
+            cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         redis_command(cluster, "redis-0", &watcher, "SET key kept")?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "sleep"])?;
         wait::until_ok("the task to be suspended", WAIT_TIMEOUT, || {
@@ -158,7 +180,10 @@ fn suspended_task_resumes_on_another_node() -> Result<()> {
         cluster.ctl(&["cordon", &home])?;
         cluster.ctl(&["checkpoint", "restore", "sleep", "--wait"])?;
         let after = cluster.task("redis-0")?;
-        ensure!(after.phase == "running" && after.suspended.is_empty(), "the task isn't running: {after:?}");
+        ensure!(
+            after.phase == "running" && after.suspended.is_empty(),
+            "the task isn't running: {after:?}"
+        );
         ensure!(after.node != home, "the task runs on the cordoned node");
         ensure!(
             redis_command(cluster, "redis-0", &watcher, "GET key")? == "kept",
@@ -173,11 +198,14 @@ fn suspended_task_resumes_on_another_node() -> Result<()> {
 fn incremental_checkpoints_export_as_one_file() -> Result<()> {
     with_cluster("increments", THREE_NODES, |cluster| {
         cluster.import_load()?;
-        // Writes during pre-copy end up in the checkpoint too. Keep them small, however long the copy takes.
-        let arguments = ["--mib=64", "--hot-mib=2", "--rate=1", "--files=/var/load", "--file-kib=4"];
+        // Writes during pre-copy end up in the checkpoint too. Keep them small, however long the
+        // copy takes.
+        let arguments =
+            ["--mib=64", "--hot-mib=2", "--rate=1", "--files=/var/load", "--file-kib=4"];
         cluster.apply(&load("load", 1, &arguments, 256, "{ timeout: 60s }"))?;
         let home = cluster.wait_running("load-0")?.node;
-        let watcher = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
+        let watcher =
+            cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         cluster.load_client("load-0", &watcher)?;
         let create = |arguments: &[&str]| {
             let all = [&["checkpoint", "create", "load-0", "--leave-running"], arguments].concat();
@@ -185,30 +213,39 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
         };
         create(&["--name", "first"])?;
         create(&["--name", "second", "--base", "first"])?;
-        let bytes =
-            |name: &str| -> Result<u64> { Ok(ready(cluster, name)?.file.context("no file")?.size_bytes) };
+        let bytes = |name: &str| -> Result<u64> {
+            Ok(ready(cluster, name)?.file.context("no file")?.size_bytes)
+        };
         let full = bytes("first")?;
         let less = bytes("second")?;
         ensure!(less < full / 3, "{less} of {full} bytes");
-        // A deleted base checkpoint is no longer listed, but the incremental one still needs its data.
+        // A deleted base checkpoint is no longer listed, but the incremental one still needs its
+        // data.
         cluster.ctl(&["checkpoint", "delete", "first"])?;
         ensure!(cluster.checkpoint("first").is_err(), "the deleted checkpoint is still listed");
         let file = cluster.dir().join("exported.dray");
         cluster.ctl(&["checkpoint", "export", "second", "-o", &file.to_string_lossy()])?;
         cluster.ctl(&["checkpoint", "restore", "second", "--wait"])?;
         cluster.wait_running("load-0")?;
-        cluster.load_client("load-0", &watcher)?.check().context("state check failed after the rollback")?;
+        cluster
+            .load_client("load-0", &watcher)?
+            .check()
+            .context("state check failed after the rollback")?;
         cluster.ctl(&["checkpoint", "import", &file.to_string_lossy(), "--name", "third"])?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "third", "--as", "twin"])?;
         let one = cluster.wait_running("load-0")?;
         let twin = cluster.wait_running("twin-0")?;
         ensure!(one.ip != twin.ip, "the clone has the original's IP address");
-        cluster.load_client("twin-0", &watcher)?.check().context("state check of the clone failed")?;
+        cluster
+            .load_client("twin-0", &watcher)?
+            .check()
+            .context("state check of the clone failed")?;
         cluster
             .load_client("load-0", &watcher)?
             .check()
             .context("state check of the original failed after cloning")?;
-        let target = cluster.node_names().into_iter().find(|node| *node != twin.node).context("nodes")?;
+        let target =
+            cluster.node_names().into_iter().find(|node| *node != twin.node).context("nodes")?;
         cluster.migrate_and_wait("twin-0", &target)?;
         cluster
             .load_client("twin-0", &watcher)?
@@ -216,11 +253,15 @@ fn incremental_checkpoints_export_as_one_file() -> Result<()> {
             .context("state check of the clone failed after migration")?;
         let damaged = std::fs::read(&file)?;
         std::fs::write(&file, &damaged[..damaged.len() / 2])?;
-        let refused =
-            cluster.ctl_refused(&["checkpoint", "import", &file.to_string_lossy(), "--name", "bad"], b"")?;
+        let refused = cluster.ctl_refused(
+            &["checkpoint", "import", &file.to_string_lossy(), "--name", "bad"],
+            b"",
+        )?;
         ensure!(refused.contains("file"), "{refused}");
         std::fs::remove_file(&file)?;
-        ["second", "third"].iter().try_for_each(|name| cluster.ctl(&["checkpoint", "delete", name]).map(drop))
+        ["second", "third"]
+            .iter()
+            .try_for_each(|name| cluster.ctl(&["checkpoint", "delete", name]).map(drop))
     })
 }
 
@@ -230,7 +271,8 @@ fn node_loss_restores_latest_checkpoint() -> Result<()> {
         cluster.import("redis")?;
         cluster.apply(&format!("{}  onNodeLoss: restore\n", redis(1, "20s")))?;
         let home = cluster.wait_running("redis-0")?.node;
-        let watcher = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
+        let watcher =
+            cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         redis_command(cluster, "redis-0", &watcher, "SET key early")?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "safe", "--leave-running"])?;
         redis_command(cluster, "redis-0", &watcher, "SET key late")?;
@@ -258,7 +300,8 @@ fn periodic_checkpoints_are_taken_and_pruned() -> Result<()> {
         cluster.wait_running("counter-0")?;
         let mut seen = std::collections::BTreeSet::new();
         wait::until_ok("five checkpoints to be taken", FAILOVER_TIMEOUT, || {
-            let ready = cluster.checkpoints()?.into_iter().filter(|checkpoint| checkpoint.phase == "ready");
+            let ready =
+                cluster.checkpoints()?.into_iter().filter(|checkpoint| checkpoint.phase == "ready");
             seen.extend(ready.map(|checkpoint| checkpoint.name));
             ensure!(seen.len() >= 5, "{seen:?}");
             Ok(())
@@ -269,7 +312,10 @@ fn periodic_checkpoints_are_taken_and_pruned() -> Result<()> {
         // Remove the policy, so that no checkpoint is in progress when the test ends.
         cluster.apply(&counter())?;
         wait::until_ok("the last checkpoint to finish", WAIT_TIMEOUT, || {
-            ensure!(cluster.checkpoints()?.iter().all(|c| c.phase == "ready"), "a checkpoint is in progress");
+            ensure!(
+                cluster.checkpoints()?.iter().all(|c| c.phase == "ready"),
+                "a checkpoint is in progress"
+            );
             Ok(())
         })
     })
@@ -296,7 +342,8 @@ fn failed_checkpoint_leaves_task_running() -> Result<()> {
             wait_for_count_above(cluster, count)?;
         }
         // Kill the agent when the checkpoint file is almost complete.
-        let pause = cluster.failpoint(&before.node, FaultPoint::CheckpointWritten, FaultAction::Pause)?;
+        let pause =
+            cluster.failpoint(&before.node, FaultPoint::CheckpointWritten, FaultAction::Pause)?;
         cluster.ctl(&["checkpoint", "create", "counter-0", "--name", "killed", "--no-wait"])?;
         pause.wait_reached()?;
         cluster.kill(&before.node)?;
@@ -339,11 +386,13 @@ fn failed_restore_is_retried_without_cold_start() -> Result<()> {
             ensure!(read_counts(cluster)?.0 >= count, "the task lost its count");
             Ok(())
         };
-        let failpoint = cluster.failpoint(&before.node, FaultPoint::CheckpointRestored, FaultAction::Fail)?;
+        let failpoint =
+            cluster.failpoint(&before.node, FaultPoint::CheckpointRestored, FaultAction::Fail)?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "good"])?;
         failpoint.wait_reached()?;
         check_restored()?;
-        // Kill the agent before anything is unpacked, and again while the restored processes are held.
+        // Kill the agent before anything is unpacked, and again while the restored processes are
+        // held.
         for point in [FaultPoint::TargetPrepared, FaultPoint::CheckpointRestored] {
             let pause = cluster.failpoint(&before.node, point, FaultAction::Pause)?;
             cluster.ctl(&["checkpoint", "restore", "--no-wait", "good"])?;

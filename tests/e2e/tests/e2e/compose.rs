@@ -1,16 +1,19 @@
-//! Deploys Compose projects to one cluster and checks connectivity between their services. The project
-//! files are in `tests/e2e/compose`.
+//! Deploys Compose projects to one cluster and checks connectivity between their services. The
+//! project files are in `tests/e2e/compose`.
 
-use crate::TWO_NODES;
-use anyhow::{Context, Result, anyhow, bail, ensure};
-use dray_e2e::cluster::{Cluster, repository, with_cluster};
-use dray_e2e::{short_or_full, wait};
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use dray_e2e::cluster::{Cluster, repository, with_cluster};
+use dray_e2e::{short_or_full, wait};
+
+use crate::TWO_NODES;
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Name, published port and expected response of each project. `-` marks a service that must be unreachable.
+/// Name, published port and expected response of each project. `-` marks a service that must be
+/// unreachable.
 const PROJECTS: [(&str, u16, &str); 20] = [
     ("wordpress", 28101, "wordpress(PostgreSQL quill)"),
     ("voting", 28102, "front(vote(PONG) - -)"),
@@ -35,8 +38,17 @@ const PROJECTS: [(&str, u16, &str); 20] = [
 ];
 
 /// The projects of a short run: those that the checks of lifecycle, conversion and errors use.
-const SHORT_RUN: [&str; 9] =
-    ["wordpress", "voting", "flask", "django", "nextcloud", "airflow", "immich", "authelia", "tailscale"];
+const SHORT_RUN: [&str; 9] = [
+    "wordpress",
+    "voting",
+    "flask",
+    "django",
+    "nextcloud",
+    "airflow",
+    "immich",
+    "authelia",
+    "tailscale",
+];
 
 #[test]
 fn projects_deploy_and_connect() -> Result<()> {
@@ -48,7 +60,9 @@ fn projects_deploy_and_connect() -> Result<()> {
         let projects: Vec<_> = PROJECTS.into_iter().filter(is_run).collect();
         std::thread::scope(|scope| {
             let apply = |some: &[(&str, u16, &str)]| {
-                some.iter().try_for_each(|(name, ..)| user.run(&format!("apply -f {name} --wait")).map(drop))
+                some.iter().try_for_each(|(name, ..)| {
+                    user.run(&format!("apply -f {name} --wait")).map(drop)
+                })
             };
             let threads: Vec<_> = projects
                 .chunks(projects.len().div_ceil(4))
@@ -61,8 +75,14 @@ fn projects_deploy_and_connect() -> Result<()> {
         for (name, port, answer) in projects {
             user.wait_for_response(port, answer).context(name)?;
         }
-        ensure!(user.http_get(28199).is_err(), "a port published on localhost is reachable from the network");
-        ensure!(!user.run("get workloads -A -o yaml")?.contains("quill"), "a workload exposes its password");
+        ensure!(
+            user.http_get(28199).is_err(),
+            "a port published on localhost is reachable from the network"
+        );
+        ensure!(
+            !user.run("get workloads -A -o yaml")?.contains("quill"),
+            "a workload exposes its password"
+        );
         check_project_lifecycle(user)?;
         check_convert(user)?;
         check_invalid_files(cluster)?;
@@ -86,7 +106,10 @@ fn check_project_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
         ensure!(message.lines().all(|line| line.ends_with("unchanged")), "{message}");
     }
     std::fs::write(user.scratch.join("release"), "RELEASE=2")?;
-    user.run(&format!("apply -f flask --build --env-file {}/release --wait", user.scratch.display()))?;
+    user.run(&format!(
+        "apply -f flask --build --env-file {}/release --wait",
+        user.scratch.display()
+    ))?;
     user.wait_for_response(28103, "flask-2(PONG)")?;
     user.run("apply -f airflow/compose.yaml --profile debug --wait")?;
     user.wait_for_response(28110, "flower(scheduler scheduler)")?;
@@ -104,7 +127,8 @@ fn check_project_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `convert` prints the manifests that `apply` applied, and secrets only with `--show-secrets`.
+/// Checks that `convert` prints the manifests that `apply` applied, and secrets only with
+/// `--show-secrets`.
 fn check_convert(user: &ComposeUser<'_>) -> Result<()> {
     ensure!(!user.run("convert -f authelia")?.contains("cookie"), "convert exposes a secret");
     let manifests = user.run("convert -f authelia --show-secrets")?;
@@ -117,8 +141,8 @@ fn check_convert(user: &ComposeUser<'_>) -> Result<()> {
     user.cluster.ctl_with_stdin(&["diff", "-f", "-"], manifests.as_bytes()).map(drop)
 }
 
-/// Checks that both client-side and server-side errors cite the Compose file's line, and that nothing is
-/// applied.
+/// Checks that both client-side and server-side errors cite the Compose file's line, and that
+/// nothing is applied.
 fn check_invalid_files(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["-n", "photos", "run", "-d", "--name", "own", "app:1"])?;
     for (service, wanted) in [
@@ -130,20 +154,23 @@ fn check_invalid_files(cluster: &Cluster) -> Result<()> {
     ] {
         let secrets = "secrets: {s: {external: true}}";
         let file = format!("{{services: {{\n  a: {{image: 'app:1'}},\n  {service}}}, {secrets}}}");
-        let stderr =
-            cluster.ctl_refused(&["apply", "--no-wait", "-f", "-", "-p", "photos"], file.as_bytes())?;
+        let stderr = cluster
+            .ctl_refused(&["apply", "--no-wait", "-f", "-", "-p", "photos"], file.as_bytes())?;
         ensure!(stderr.contains("stdin:3:") && stderr.contains(wanted), "{stderr}");
     }
-    for (flags, wanted) in [("-p com", "choose another with -p"), ("-p a -n b", "differs from --namespace")] {
-        let arguments: Vec<_> = ["convert", "-f", "-"].into_iter().chain(flags.split(' ')).collect();
+    for (flags, wanted) in
+        [("-p com", "choose another with -p"), ("-p a -n b", "differs from --namespace")]
+    {
+        let arguments: Vec<_> =
+            ["convert", "-f", "-"].into_iter().chain(flags.split(' ')).collect();
         let stderr = cluster.ctl_refused(&arguments, b"services: {a: {image: 'app:1'}}")?;
         ensure!(stderr.contains(wanted), "{stderr}");
     }
     cluster.ctl_refused(&["get", "workload", "a.photos"], b"").map(drop)
 }
 
-/// Checks that a service doesn't start if a job it depends on fails, and that the next `apply` retries the
-/// job.
+/// Checks that a service doesn't start if a job it depends on fails, and that the next `apply`
+/// retries the job.
 fn check_failed_dependency(cluster: &Cluster) -> Result<()> {
     let file = b"name: twice
 services:
@@ -151,21 +178,25 @@ services:
   web: {image: 'app:1', depends_on: {setup: {condition: service_completed_successfully}}}";
     let stderr = cluster.ctl_refused(&["apply", "-f", "-"], file)?;
     ensure!(
-        stderr.contains("failed waiting for dependency setup.twice") && cluster.task("web-0.twice").is_err(),
+        stderr.contains("failed waiting for dependency setup.twice")
+            && cluster.task("web-0.twice").is_err(),
         "{stderr}"
     );
     cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait"], file)?;
     cluster.ctl_with_stdin(&["delete", "-f", "-", "--volumes", "--wait"], file).map(drop)
 }
 
-/// Checks that two projects with the same service names each reach their own services, and not the other's.
+/// Checks that two projects with the same service names each reach their own services, and not the
+/// other's.
 fn check_isolation(cluster: &Cluster) -> Result<()> {
     let file = b"services:
   db: {image: 'app:1', environment: {NAME: $COMPOSE_PROJECT_NAME}}
   web: {image: 'app:1', environment: {NAME: web, CALLS: 'http://db http://db.left http://db.right'}}";
     cluster.ctl_with_stdin(&["apply", "-f", "-", "-p", "left", "--wait"], file)?;
     cluster.ctl_with_stdin(&["apply", "-f", "-", "-n", "right", "--wait"], file)?;
-    for (task, wanted) in [("web-0.left", "web(left left -)"), ("web-0.right", "web(right - right)")] {
+    for (task, wanted) in
+        [("web-0.left", "web(left left -)"), ("web-0.right", "web(right - right)")]
+    {
         wait::until_ok(wanted, WAIT_TIMEOUT, || {
             let answer = cluster.ctl(&["exec", task, "--", "wget", "-qO-", "http://127.0.0.1"])?;
             ensure!(answer.trim() == wanted, "{task} responded with {answer:?}");
@@ -175,12 +206,14 @@ fn check_isolation(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that a project creates its namespace, but never changes it or deletes what the user put there.
+/// Checks that a project creates its namespace, but never changes it or deletes what the user put
+/// there.
 fn check_namespace_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
     let path = user.scratch.join("kept.yaml");
     std::fs::write(
         &path,
-        "{name: kept, services: {a: {image: 'app:1', stop_signal: SIGKILL, volumes: ['v:/v']}}, volumes: {v: {}}}",
+        "{name: kept, services: {a: {image: 'app:1', stop_signal: SIGKILL, volumes: ['v:/v']}}, \
+         volumes: {v: {}}}",
     )?;
     let run = |verb: &str| user.run(&format!("{verb} -f {}", path.display()));
     let exists = || user.run("get namespace kept").is_ok();
@@ -192,13 +225,19 @@ fn check_namespace_lifecycle(user: &ComposeUser<'_>) -> Result<()> {
     run("apply --wait")?;
     run("delete --wait")?;
     ensure!(exists(), "the namespace of a volume was deleted");
-    ensure!(run("delete --volumes --wait")?.contains("volume/a-0.kept/v deleted"), "a kept volume remains");
+    ensure!(
+        run("delete --volumes --wait")?.contains("volume/a-0.kept/v deleted"),
+        "a kept volume remains"
+    );
     ensure!(!exists(), "an empty namespace remains");
 
     user.run("namespace create kept --disk 77Gi")?;
     run("apply --wait")?;
     run("delete --volumes --wait")?;
-    ensure!(user.run("get namespace kept -o yaml")?.contains("77Gi"), "the user's quota was overwritten");
+    ensure!(
+        user.run("get namespace kept -o yaml")?.contains("77Gi"),
+        "the user's quota was overwritten"
+    );
     Ok(())
 }
 
@@ -212,8 +251,9 @@ impl ComposeUser<'_> {
     /// Builds the images and creates the resources that the projects declare as `external`.
     fn prepare(&self) -> Result<()> {
         let here = self.scratch.display();
-        let storage =
-            format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
+        let storage = format!(
+            "[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n"
+        );
         std::fs::write(self.scratch.join("storage.conf"), storage)?;
         for image in ["busybox", "redis", "postgres"] {
             self.cluster.import(image)?;
@@ -227,12 +267,14 @@ impl ComposeUser<'_> {
     fn run(&self, line: &str) -> Result<String> {
         let mut command = self.cluster.command(&line.split(' ').collect::<Vec<_>>())?;
         command.current_dir(repository().join("tests/e2e/compose"));
-        let output = command.env("CONTAINERS_STORAGE_CONF", self.scratch.join("storage.conf")).output()?;
+        let output =
+            command.env("CONTAINERS_STORAGE_CONF", self.scratch.join("storage.conf")).output()?;
         ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// Fetches the page at `port` of the first node from outside the cluster, and returns its last line.
+    /// Fetches the page at `port` of the first node from outside the cluster, and returns its last
+    /// line.
     fn http_get(&self, port: u16) -> Result<String> {
         let script = format!(
             "exec 3<>/dev/tcp/10.77.0.11/{port} && printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3 && tail -1 <&3"

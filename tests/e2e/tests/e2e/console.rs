@@ -1,11 +1,15 @@
 //! Runs the browser tests in `ctl/console/test`. They need `make console-tools`.
 
-use crate::QUORUM;
-use anyhow::{Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, built_binary, repository, with_cluster, with_limits};
-use dray_e2e::manifest::redis;
 use std::process::Command;
 use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use dray_e2e::cluster::{
+    Cluster, ClusterSize, built_binary, repository, with_cluster, with_limits,
+};
+use dray_e2e::manifest::redis;
+
+use crate::QUORUM;
 
 /// Runs one file of tests on the cluster's client machine, which reaches nothing but the cluster.
 fn run_browser(cluster: &Cluster, file: &str) -> Result<()> {

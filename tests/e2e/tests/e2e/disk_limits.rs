@@ -1,13 +1,15 @@
 //! Disk limits: tasks can't exhaust a node's disk, and full or frozen volumes are handled.
 
-use crate::TWO_NODES;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::{FullDisk, THICK_VOLUMES};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
 use rustix::fs::{FallocateFlags, fallocate};
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -21,7 +23,11 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
         check_writer_is_killed(cluster)?;
         ensure!(cluster.wait_running("calm-0")?.restarts == 0, "an unrelated task was killed");
 
-        let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+        let away = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| *node != home)
+            .context("no second node")?;
         cluster.migrate_and_wait("calm-0", &away)?;
         cluster.ctl(&[
             "exec",
@@ -31,11 +37,12 @@ fn node_enforces_disk_limits_and_reserve() -> Result<()> {
             "-c",
             "dd if=/dev/urandom of=/file bs=1024 count=2048",
         ])?;
-        // Leave too little space above the reserve for the file. With no space at all, the scheduler would
-        // reject the node for disk pressure.
+        // Leave too little space above the reserve for the file. With no space at all, the
+        // scheduler would reject the node for disk pressure.
         let disk = rustix::fs::statvfs(cluster.data_dir(&home)?)?;
         let reserve_kib = disk.f_bavail * disk.f_frsize / 1024 - 1024;
-        let limits = format!("[limits]\ndisk_reserve = \"{reserve_kib}Ki\"\ncontainer_files = \"1Mi\"\n");
+        let limits =
+            format!("[limits]\ndisk_reserve = \"{reserve_kib}Ki\"\ncontainer_files = \"1Mi\"\n");
         cluster.configure(&home, &limits)?;
         wait::until_ok("the migration to be rejected", WAIT_TIMEOUT, || {
             let outcome = format!("{:?}", cluster.migrate_and_wait("calm-0", &home));
@@ -54,8 +61,8 @@ fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
             cluster.configure(node, THICK_VOLUMES)?;
         }
         cluster.apply(&with_volume())?;
-        let write =
-            "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file && sync -f /data";
+        let write = "dd if=/dev/urandom of=/data/file bs=1M count=20 conv=fsync && rm /data/file \
+                     && sync -f /data";
         for _node in 0..2 {
             let disk = cluster.data_dir(&cluster.wait_running("db-0")?.node)?;
             // The second write shows that the deleted file's blocks stayed allocated to the volume.
@@ -69,14 +76,16 @@ fn thick_volume_accepts_writes_on_full_disk() -> Result<()> {
     })
 }
 
-/// If teardown left the frozen volume's loop device behind, the leak check after the test would fail.
+/// If teardown left the frozen volume's loop device behind, the leak check after the test would
+/// fail.
 #[test]
 fn teardown_removes_frozen_volume() -> Result<()> {
     with_cluster("icy", ClusterSize { schedulers: 1, nodes: 1 }, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&with_volume())?;
         let node = cluster.wait_running("db-0")?.node;
-        let freeze = format!("fsfreeze --freeze {}/volumes/*/files", cluster.data_dir(&node)?.display());
+        let freeze =
+            format!("fsfreeze --freeze {}/volumes/*/files", cluster.data_dir(&node)?.display());
         cluster.ctl(&["local", "exec", &node, "--", "sh", "-c", &freeze]).map(drop)
     })
 }
@@ -86,11 +95,14 @@ fn with_volume() -> String {
     shell("db", 1, "exec sleep 9999").replace("resources:", volume)
 }
 
-/// Starts a task that may fill its writable layer, and migrates it: the limits must hold on a target too.
+/// Starts a task that may fill its writable layer, and migrates it: the limits must hold on a
+/// target too.
 fn start_greedy(cluster: &Cluster) -> Result<()> {
     let manifest = shell("greedy", 1, "exec sleep 9999");
     // The test disks are memory-backed, so raise the memory limit.
-    cluster.apply(&manifest.replace("restart: {", "restart: { mode: never,").replace("64Mi", "256Mi"))?;
+    cluster.apply(
+        &manifest.replace("restart: {", "restart: { mode: never,").replace("64Mi", "256Mi"),
+    )?;
     cluster.wait_running("greedy-0")?;
     cluster.ctl(&["migrate", "greedy-0", "--wait"]).map(drop)
 }
@@ -104,10 +116,14 @@ fn check_layer_is_limited(cluster: &Cluster) -> Result<()> {
         "sync -f /; yes | cat >/file",
     ] {
         let output = cluster.ctl_output(&["exec", "greedy-0", "--", "sh", "-c", script], b"")?;
-        ensure!(String::from_utf8_lossy(&output.stderr).contains("No space left"), "{script}: {output:?}");
+        ensure!(
+            String::from_utf8_lossy(&output.stderr).contains("No space left"),
+            "{script}: {output:?}"
+        );
     }
 
-    let describe = || cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "du -m /file; md5sum /file"]);
+    let describe =
+        || cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "du -m /file; md5sum /file"]);
     let before = describe()?;
     ensure!(before.starts_with("64"), "{before}");
     cluster.ctl(&["migrate", "greedy-0", "--wait"])?;
@@ -116,7 +132,9 @@ fn check_layer_is_limited(cluster: &Cluster) -> Result<()> {
     let disk = cluster.data_dir(&cluster.task("greedy-0")?.node)?;
     let free_bytes = || rustix::fs::statvfs(&disk).map(|disk| disk.f_bavail * disk.f_frsize);
     cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "sync -f /; rm /file; sync -f /"])?;
-    wait::until("the deleted file's space", WAIT_TIMEOUT, || Ok((free_bytes()? > 64 << 20).then_some(())))?;
+    wait::until("the deleted file's space", WAIT_TIMEOUT, || {
+        Ok((free_bytes()? > 64 << 20).then_some(()))
+    })?;
     cluster.ctl(&["delete", "workload", "greedy", "--wait"]).map(drop)
 }
 
@@ -128,10 +146,14 @@ fn check_writer_is_killed(cluster: &Cluster) -> Result<()> {
     let other_data = tempfile::tempfile_in(&disk)?;
     fallocate(&other_data, FallocateFlags::empty(), 0, free_bytes()? - (40 << 20))?;
 
-    let _ended = cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "yes | cat >/file; sync -f /"]);
+    let _ended =
+        cluster.ctl(&["exec", "greedy-0", "--", "sh", "-c", "yes | cat >/file; sync -f /"]);
     wait::until_ok("the task to be killed and its disk space to be freed", WAIT_TIMEOUT, || {
         let task = cluster.task("greedy-0")?;
-        ensure!(task.message.contains("outside its volumes") && task.message.contains("full"), "{task:?}");
+        ensure!(
+            task.message.contains("outside its volumes") && task.message.contains("full"),
+            "{task:?}"
+        );
         ensure!(free_bytes()? > 30 << 20, "{} bytes are free", free_bytes()?);
         Ok(())
     })?;

@@ -1,13 +1,17 @@
-//! Checks the documentation: the tutorial's commands work, links resolve, and the configuration reference is complete.
+//! Checks the documentation: the tutorial's commands work, links resolve, and the configuration
+//! reference is complete.
 
-use crate::THREE_NODES;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{built_binaries_dir, built_binary, repository, with_cluster};
 use std::fs::{self, read_to_string};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Runs the `console` blocks. A line after a command must be in the command's output, apart from numbers and spacing.
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{built_binaries_dir, built_binary, repository, with_cluster};
+
+use crate::THREE_NODES;
+
+/// Runs the `console` blocks. A line after a command must be in the command's output, apart from
+/// numbers and spacing.
 #[test]
 fn tutorial_works() -> Result<()> {
     let page = read_to_string(repository().join("docs/tutorial.md"))?;
@@ -40,7 +44,8 @@ fn tutorial_works() -> Result<()> {
 
 /// A text without numbers, units of time and spaces, which differ from run to run.
 fn shape(text: &str) -> String {
-    text.replace(" ms", " s").replace(|c: char| c.is_ascii_digit() || c.is_whitespace() || c == '.', "")
+    text.replace(" ms", " s")
+        .replace(|c: char| c.is_ascii_digit() || c.is_whitespace() || c == '.', "")
 }
 
 #[test]
@@ -66,7 +71,10 @@ fn book_lists_every_page() -> Result<()> {
     let summary = read_to_string(repository().join("docs/SUMMARY.md"))? + "(SUMMARY.md)";
     for page in pages()? {
         let Ok(name) = page.strip_prefix(repository().join("docs")) else { continue };
-        ensure!(summary.contains(&format!("({})", name.display())), "docs/SUMMARY.md lacks {name:?}");
+        ensure!(
+            summary.contains(&format!("({})", name.display())),
+            "docs/SUMMARY.md lacks {name:?}"
+        );
     }
     Ok(())
 }
@@ -74,7 +82,10 @@ fn book_lists_every_page() -> Result<()> {
 fn pages() -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(repository())?.chain(fs::read_dir(repository().join("docs"))?);
     let paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-    Ok(paths.into_iter().filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect())
+    Ok(paths
+        .into_iter()
+        .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
+        .collect())
 }
 
 fn has_anchor(page: &Path, anchor: &str) -> Result<bool> {
@@ -85,12 +96,14 @@ fn has_anchor(page: &Path, anchor: &str) -> Result<bool> {
     Ok(read_to_string(page)?.lines().any(|line| line.starts_with('#') && slug(line) == anchor))
 }
 
-/// `docs/configuration.md` is generated from the example files, which must have every key that the daemons accept.
+/// `docs/configuration.md` is generated from the example files, which must have every key that the
+/// daemons accept.
 #[test]
 fn configuration_reference_is_up_to_date() -> Result<()> {
-    let mut page = "# Configuration\n\n<!-- Generated from deploy/config: UPDATE_DOCS=1 make test -->\n\n\
+    let mut page =
+        "# Configuration\n\n<!-- Generated from deploy/config: UPDATE_DOCS=1 make test -->\n\n\
         These examples have every key. Keys that are commented out are optional.\n"
-        .to_owned();
+            .to_owned();
     for daemon in ["scheduler", "node-agent"] {
         let example = read_to_string(repository().join(format!("deploy/config/{daemon}.toml")))?;
         page += &format!("\n## dray-{daemon}\n\n```toml\n{example}```\n");
@@ -107,13 +120,17 @@ fn configuration_reference_is_up_to_date() -> Result<()> {
     Ok(())
 }
 
-/// Gives the daemon an unknown key in each section of its example, and compares the keys that its error lists.
+/// Gives the daemon an unknown key in each section of its example, and compares the keys that its
+/// error lists.
 fn check_keys(daemon: &str, example: &str) -> Result<()> {
-    let lines: Vec<_> =
-        example.lines().filter_map(|line| line.trim_start_matches("# ").split(' ').next()).collect();
+    let lines: Vec<_> = example
+        .lines()
+        .filter_map(|line| line.trim_start_matches("# ").split(' ').next())
+        .collect();
     let sections = lines.iter().copied().filter(|word| word.starts_with('['));
     // These sections are maps, with keys of the operator's choice.
-    let with_fixed_keys = sections.filter(|name| !["[labels]", "[capacity.counted]"].contains(name));
+    let with_fixed_keys =
+        sections.filter(|name| !["[labels]", "[capacity.counted]"].contains(name));
     for section in with_fixed_keys.chain([""]) {
         let file = tempfile::NamedTempFile::new()?;
         fs::write(&file, format!("{section}\nunknown = 1\n"))?;
@@ -122,11 +139,13 @@ fn check_keys(daemon: &str, example: &str) -> Result<()> {
             .arg(file.path())
             .output()?;
         let error = String::from_utf8(output.stderr)?;
-        let (_, keys) =
-            error.split_once("`unknown`, expected").with_context(|| format!("{section}: {error}"))?;
+        let (_, keys) = error
+            .split_once("`unknown`, expected")
+            .with_context(|| format!("{section}: {error}"))?;
         for key in keys.split('`').skip(1).step_by(2) {
-            let is_shown =
-                lines.iter().any(|word| word.trim_matches(['[', ']']).rsplit('.').next() == Some(key));
+            let is_shown = lines
+                .iter()
+                .any(|word| word.trim_matches(['[', ']']).rsplit('.').next() == Some(key));
             ensure!(is_shown, "deploy/config/{daemon}.toml lacks {section} {key}");
         }
     }

@@ -1,17 +1,21 @@
 //! WireGuard encryption of task traffic between nodes.
 
-use crate::TWO_NODES;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
-use std::process::{Child, Stdio};
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const SIZE: ClusterSize = TWO_NODES;
 /// A workload that publishes WireGuard's UDP port, which would capture the nodes' own traffic.
-const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, spec: {type: service, template: \
-    {containers: [{name: main, image: 'busybox:1', ports: [{port: 51820, publish: 51820, protocol: udp}]}]}}}";
+const PUBLISHES_WIREGUARD: &str = "{apiVersion: dray/v1, kind: Workload, metadata: {name: vpn}, \
+                                   spec: {type: service, template: {containers: [{name: main, \
+                                   image: 'busybox:1', ports: [{port: 51820, publish: 51820, \
+                                   protocol: udp}]}]}}}";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Script that runs `wireguard-go`. It first creates `/dev/net/tun`, which some containers lack.
@@ -19,8 +23,8 @@ const WIREGUARD_GO_SCRIPT: &str =
     "[ -e /dev/net/tun ] || { mkdir -p /dev/net && mknod /dev/net/tun c 10 200; }
 exec wireguard-go -f dray-wg";
 
-/// Enables encryption on a node. If the kernel lacks WireGuard, starts and returns `wireguard-go`, which
-/// creates the link for the agent.
+/// Enables encryption on a node. If the kernel lacks WireGuard, starts and returns `wireguard-go`,
+/// which creates the link for the agent.
 fn enable_encryption(cluster: &Cluster, node: &str) -> Result<Option<Child>> {
     let probe = "ip link add probe type wireguard && ip link delete probe";
     let has_wireguard = cluster.ctl(&["local", "exec", node, "sh", "-c", probe]).is_ok();
@@ -64,29 +68,33 @@ fn packets_between_nodes_are_encrypted() -> Result<()> {
 }
 
 fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
-    let serve = "mkdir -p /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www";
+    let serve =
+        "mkdir -p /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -p 80 -h /tmp/www";
     cluster.apply(&shell("shop", 1, serve))?;
     cluster.apply(&shell("cli", 1, "sleep 1000"))?;
     let home = cluster.wait_running("shop-0")?.node;
-    let other = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+    let other =
+        cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
     if cluster.wait_running("cli-0")?.node == home {
         cluster.migrate_and_wait("cli-0", &other)?;
     }
     ensure!(!is_reachable(cluster)?, "a node with encryption enabled accepted unencrypted traffic");
     let second = enable_encryption(cluster, "node-2")?;
     let result = wait::until_ok("a response over the encrypted link", WAIT_TIMEOUT, || {
-        let refused =
-            cluster.ctl_refused(&["apply", "--no-wait", "-f", "-"], PUBLISHES_WIREGUARD.as_bytes())?;
+        let refused = cluster
+            .ctl_refused(&["apply", "--no-wait", "-f", "-"], PUBLISHES_WIREGUARD.as_bytes())?;
         ensure!(refused.contains("51820") && refused.contains("is already in use on"), "{refused}");
         ensure!(is_reachable(cluster)?, "no response");
         Ok(())
     });
-    // Migration still works: packets buffered for the frozen task travel over the encrypted link too.
+    // Migration still works: packets buffered for the frozen task travel over the encrypted link
+    // too.
     let result = result
         .and_then(|()| cluster.migrate_and_wait("cli-0", &home))
         .and_then(|_| cluster.migrate_and_wait("cli-0", &other));
-    let answered =
-        result.and_then(|_| check_deleted_rule(cluster, &other)).and_then(|()| is_reachable(cluster));
+    let answered = result
+        .and_then(|_| check_deleted_rule(cluster, &other))
+        .and_then(|()| is_reachable(cluster));
     stop_wireguard_go(second)?;
     ensure!(answered?, "no response after migration");
     Ok(())
@@ -94,11 +102,13 @@ fn check_encryption_is_required(cluster: &Cluster) -> Result<()> {
 
 /// systemd-networkd deletes routing rules that it doesn't know.
 fn check_deleted_rule(cluster: &Cluster, node: &str) -> Result<()> {
-    const COUNT_PLAIN_TEXT: &str = "nft 'table ip spy { chain out { type filter hook postrouting priority 500; \
-        oifname eth0 udp dport 4789 counter; }; }'";
+    const COUNT_PLAIN_TEXT: &str = "nft 'table ip spy { chain out { type filter hook postrouting \
+                                    priority 500; oifname eth0 udp dport 4789 counter; }; }'";
 
     cluster.sh(node, &format!("{COUNT_PLAIN_TEXT} && ip rule delete table 51820"))?;
-    wait::until("the rule to be repaired", WAIT_TIMEOUT, || Ok(is_reachable(cluster)?.then_some(())))?;
+    wait::until("the rule to be repaired", WAIT_TIMEOUT, || {
+        Ok(is_reachable(cluster)?.then_some(()))
+    })?;
 
     let counter = cluster.sh(node, "nft list table ip spy")?;
     ensure!(counter.contains("packets 0 "), "{counter}");

@@ -1,16 +1,18 @@
-//! Tasks reach each other by IP address. Nodes look up endpoint locations on demand instead of receiving all
-//! of them.
+//! Tasks reach each other by IP address. Nodes look up endpoint locations on demand instead of
+//! receiving all of them.
 
-use crate::THREE_NODES;
+use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, anyhow, ensure};
 use dray_e2e::client::{CounterClient, CounterConfig, REQUEST_INTERVAL, enter_netns};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::redis;
 use dray_e2e::view::Task;
 use serde_json::Value;
-use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+
+use crate::THREE_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval after which the kernel repeats an unanswered ARP request.
@@ -22,8 +24,11 @@ fn tasks_on_three_nodes_find_each_other() -> Result<()> {
     with_cluster("places", THREE_NODES, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(3, "20s"))?;
-        let tasks = TASKS.iter().map(|task| cluster.wait_running(task)).collect::<Result<Vec<Task>>>()?;
-        let [first, second, third] = tasks.as_slice() else { unreachable!("TASKS has three entries") };
+        let tasks =
+            TASKS.iter().map(|task| cluster.wait_running(task)).collect::<Result<Vec<Task>>>()?;
+        let [first, second, third] = tasks.as_slice() else {
+            unreachable!("TASKS has three entries")
+        };
         ensure!(first.node != second.node && second.node != third.node && third.node != first.node);
         check_full_mesh(cluster, "for the first time")?;
 
@@ -46,7 +51,9 @@ fn tasks_on_three_nodes_find_each_other() -> Result<()> {
                 .with_context(|| format!("client stalled while the agent of {node} was down"))?;
         }
         cluster.up()?;
-        client.wait_for_progress(WAIT_TIMEOUT).context("client stalled after the agents restarted")?;
+        client
+            .wait_for_progress(WAIT_TIMEOUT)
+            .context("client stalled after the agents restarted")?;
         check_full_mesh(cluster, "after a restart of two agents")?;
         for node in cluster.node_names() {
             check_no_routes(cluster, &node)?;
@@ -57,18 +64,26 @@ fn tasks_on_three_nodes_find_each_other() -> Result<()> {
     })
 }
 
-/// Connects every task to every other task, and checks that no connection had to wait for an ARP retry.
+/// Connects every task to every other task, and checks that no connection had to wait for an ARP
+/// retry.
 fn check_full_mesh(cluster: &Cluster, when: &str) -> Result<()> {
     let mut took = Vec::new();
     for from in TASKS {
         for to in TASKS.into_iter().filter(|to| *to != from) {
             let address = SocketAddr::new(cluster.task(to)?.ip.into(), 6379);
             let connected = connect(netns(cluster, from)?, address);
-            took.push(connected.with_context(|| format!("{when}: failed to connect from {from} to {to}"))?);
+            took.push(
+                connected
+                    .with_context(|| format!("{when}: failed to connect from {from} to {to}"))?,
+            );
         }
     }
     took.sort_unstable();
-    eprintln!("connected {when}: median {:?}, longest {:?}", took[took.len() / 2], took[took.len() - 1]);
+    eprintln!(
+        "connected {when}: median {:?}, longest {:?}",
+        took[took.len() / 2],
+        took[took.len() - 1]
+    );
     ensure!(took[took.len() - 1] < ARP_RETRY_INTERVAL, "{when}: {took:?}");
     Ok(())
 }
@@ -87,14 +102,16 @@ fn connect(netns: PathBuf, address: SocketAddr) -> Result<Duration> {
 /// Returns the path of the network namespace of a task's container.
 fn netns(cluster: &Cluster, task: &str) -> Result<PathBuf> {
     let processes = cluster.processes_of(task)?;
-    let pid = processes.values().flatten().next().with_context(|| format!("{task} has no process"))?;
+    let pid =
+        processes.values().flatten().next().with_context(|| format!("{task} has no process"))?;
     Ok(format!("/proc/{pid}/ns/net").into())
 }
 
 /// Checks that the node's persisted assignment has no routes to other nodes' tasks.
 fn check_no_routes(cluster: &Cluster, node: &str) -> Result<()> {
     let path = format!("/proc/{}/root/run/dray/assignment.json", cluster.pid(node)?);
-    let persisted: Value = serde_json::from_slice(&std::fs::read(&path).with_context(|| path.clone())?)?;
+    let persisted: Value =
+        serde_json::from_slice(&std::fs::read(&path).with_context(|| path.clone())?)?;
     ensure!(
         persisted["assignment"]["routes"] == serde_json::json!({}),
         "the assignment of {node} has routes: {persisted}"

@@ -1,18 +1,21 @@
-//! Dirty page tracking uses the best engine that the kernel offers, so that freeze time doesn't depend on
-//! memory size. `make test-vm` also runs this test on a kernel that has only soft-dirty bits.
+//! Dirty page tracking uses the best engine that the kernel offers, so that freeze time doesn't
+//! depend on memory size. `make test-vm` also runs this test on a kernel that has only soft-dirty
+//! bits.
 
-use crate::precopy::{LoadFixture, expect_phase};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{ClusterSize, with_cluster};
 use dray_e2e::short_or_full;
 use dray_e2e::view::Migration;
 use dray_migration::DirtyTracking;
 
+use crate::precopy::{LoadFixture, expect_phase};
+
 /// The smallest cluster that suffices, because this test also runs on emulated machines.
 const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 3 };
 /// Load arguments: dirty 2 MB/s within a 4 MiB working set, regardless of the total memory size.
 const WORKING_SET_ARGS: [&str; 2] = ["--hot-mib=4", "--rate=2"];
-/// The downtime budget is generous: a 60 ms freeze on real hardware takes half a second under emulation.
+/// The downtime budget is generous: a 60 ms freeze on real hardware takes half a second under
+/// emulation.
 const MIGRATION_POLICY: &str = "{ mode: precopy, timeout: 5m, downtimeBudget: 1s }";
 
 #[test]
@@ -44,8 +47,8 @@ fn best_available_engine_tracks_dirty_pages() -> Result<()> {
     Ok(())
 }
 
-/// Checks that the migration used the expected engine, ran several pre-copy rounds, and sent little during
-/// the freeze.
+/// Checks that the migration used the expected engine, ran several pre-copy rounds, and sent little
+/// during the freeze.
 fn check_precopy(migration: &Migration, memory_bytes: u64) -> Result<()> {
     let engine = match DirtyTracking::detect() {
         DirtyTracking::WriteProtect => "writeProtect",
@@ -60,6 +63,10 @@ fn check_precopy(migration: &Migration, memory_bytes: u64) -> Result<()> {
     ensure!(migration.rounds.len() > 1, "{:?}", migration.rounds);
     let first = migration.rounds[0].sent_bytes;
     ensure!(first >= memory_bytes, "{first} bytes in the first round");
-    ensure!(migration.frozen_bytes < 8 << 20, "{} bytes sent during the freeze", migration.frozen_bytes);
+    ensure!(
+        migration.frozen_bytes < 8 << 20,
+        "{} bytes sent during the freeze",
+        migration.frozen_bytes
+    );
     Ok(())
 }

@@ -66,7 +66,10 @@ fn broken_overlay_is_named_and_left() -> Result<()> {
         cluster.sh(&node, &drop_packets("input", "udp dport 53"))?;
         cluster.sh(&node, &drop_packets("forward", ""))?;
 
-        cluster.wait_for_output(&["get", "nodes"], "NotReady,OverlayFailed,DNSFailed,ForwardingFailed")?;
+        cluster.wait_for_output(
+            &["get", "nodes"],
+            "NotReady,OverlayFailed,DNSFailed,ForwardingFailed",
+        )?;
         for command in [&["describe", "node", &node][..], &["why", &node], &["get", "events"]] {
             cluster.wait_for_output(command, "allow UDP port 4789")?;
         }
@@ -91,8 +94,9 @@ fn cloned_disk_is_refused_and_deleted_replica_is_replaced() -> Result<()> {
         cluster.kill(&other)?;
         std::fs::write(disk.join("hardware-ids"), r#"["original"]"#)?;
         cluster.ctl(&["local", "start", &other])?;
-        let advice =
-            wait::until("a refusal", WAIT_TIMEOUT, || Ok(named_command(&cluster.log(&other)?).ok()))?;
+        let advice = wait::until("a refusal", WAIT_TIMEOUT, || {
+            Ok(named_command(&cluster.log(&other)?).ok())
+        })?;
         cluster.sh(&other, &advice)?;
         wait::until_ok("the agent to start", WAIT_TIMEOUT, || cluster.up())?;
 
@@ -135,7 +139,8 @@ fn restart_remounts_a_volume_after_a_full_disk() -> Result<()> {
     with_disks("remount", ClusterSize { schedulers: 1, nodes: 1 }, 128, |cluster| {
         let manifest = with_replica(&app(1)).replace(", replicas: 2", "");
         let node = start(cluster, &manifest)?;
-        let write = "head -c 2000000 /dev/urandom >/data/file && mkdir /data/$$ && sync /data/file /data";
+        let write =
+            "head -c 2000000 /dev/urandom >/data/file && mkdir /data/$$ && sync /data/file /data";
         let write = || cluster.ctl(&["exec", TASK, "--", "sh", "-c", write]).map(drop);
 
         let full = FullDisk::of(&cluster.data_dir(&node)?)?;
@@ -175,7 +180,11 @@ fn campaign_only_task_outlasts_two_minutes_without_its_agent() -> Result<()> {
         let before = pid(cluster)?;
         cluster.kill(&node)?;
         sleep(Duration::from_secs(120));
-        ensure!(cluster.task(TASK)?.message.contains("its lease of 2m"), "{:?}", cluster.task(TASK)?);
+        ensure!(
+            cluster.task(TASK)?.message.contains("its lease of 2m"),
+            "{:?}",
+            cluster.task(TASK)?
+        );
 
         cluster.up()?;
         cluster.wait_running(TASK)?;
@@ -206,7 +215,10 @@ fn campaign_scheduler_that_only_hears_the_leader_ends_its_streams() -> Result<()
         let get = |path| {
             cluster.sh(
                 &node,
-                &format!("curl -sS --max-time 40 --unix-socket {} http://x/{path}", socket.display()),
+                &format!(
+                    "curl -sS --max-time 40 --unix-socket {} http://x/{path}",
+                    socket.display()
+                ),
             )
         };
 
@@ -263,15 +275,21 @@ fn campaign_failed_disk_causes_a_failover() -> Result<()> {
 #[ignore = "reboots three machines"]
 fn campaign_reboot_stops_tasks_that_cannot_leave() -> Result<()> {
     with_machines("one-per-node", |cluster| {
-        let apart = app(3).replace("  template:\n", "  template:\n    affinity: { awayFrom: [app] }\n");
-        start(cluster, &(apart + "  disruptionBudget: { maxUnavailable: 1 }\n  update: { minReady: 1s }\n"))?;
+        let apart =
+            app(3).replace("  template:\n", "  template:\n    affinity: { awayFrom: [app] }\n");
+        start(
+            cluster,
+            &(apart + "  disruptionBudget: { maxUnavailable: 1 }\n  update: { minReady: 1s }\n"),
+        )?;
         cluster.apply(
-            &with_replica(&shell("fixed", 1, "exec sleep 9999")).replace("timeout: 20s", "mode: never"),
+            &with_replica(&shell("fixed", 1, "exec sleep 9999"))
+                .replace("timeout: 20s", "mode: never"),
         )?;
         let home = cluster.wait_running("fixed-0")?.node;
 
         cluster.wait_for_output(&["cluster", "reboot"], "--allow-stop")?;
-        cluster.wait_for_output(&["cluster", "reboot", "--allow-stop", "--dry-run"], ", fixed-0")?;
+        cluster
+            .wait_for_output(&["cluster", "reboot", "--allow-stop", "--dry-run"], ", fixed-0")?;
         cluster.ctl(&["cluster", "reboot", "--allow-stop", "--timeout", "4m"])?;
         ensure!(cluster.tasks()?.iter().all(|task| task.ready), "{:?}", cluster.tasks()?);
         ensure!(cluster.task("fixed-0")?.node == home, "the volume has moved");
@@ -286,20 +304,25 @@ fn campaign_reboot_stops_tasks_that_cannot_leave() -> Result<()> {
 #[test]
 #[ignore = "waits for several rounds of repairs and probes"]
 fn campaign_host_changes_are_repaired_or_left() -> Result<()> {
-    const ADD_LINK: &str =
-        "ip link add lan link eth0 type macvlan && ip link set lan up && ip address add dev lan 10.78.0.";
+    const ADD_LINK: &str = "ip link add lan link eth0 type macvlan && ip link set lan up && ip \
+                            address add dev lan 10.78.0.";
 
     with_cluster("host", TWO_NODES, |cluster| {
-        let add_link = |node: &str| cluster.sh(node, &format!("{ADD_LINK}{}/24", &node["node-".len()..]));
+        let add_link =
+            |node: &str| cluster.sh(node, &format!("{ADD_LINK}{}/24", &node["node-".len()..]));
         for node in cluster.node_names() {
             add_link(&node)?;
             cluster.restart(&node)?;
         }
         wait::until_ok("the pool", WAIT_TIMEOUT, || cluster.apply(&shop::pool("10.78.0.150")))?;
         let node = start(cluster, &(app(1) + "  floatingIP: auto\n"))?;
-        let wait_for = |script| wait::until_ok(script, WAIT_TIMEOUT, || cluster.sh(&node, script).map(drop));
+        let wait_for =
+            |script| wait::until_ok(script, WAIT_TIMEOUT, || cluster.sh(&node, script).map(drop));
 
-        cluster.sh(&node, "ip link delete lan && ip link set dray-vx down && ip route flush proto 215")?;
+        cluster.sh(
+            &node,
+            "ip link delete lan && ip link set dray-vx down && ip route flush proto 215",
+        )?;
         add_link(&node)?;
         wait_for("grep 1 /proc/sys/net/ipv4/conf/lan/forwarding")?;
         wait_for("ip link show dray-vx up | grep . && ip route show proto 215 | grep .")?;
@@ -311,7 +334,10 @@ fn campaign_host_changes_are_repaired_or_left() -> Result<()> {
         cluster.wait_for_output(&["get", "nodes"], "LinkFailed")?;
         wait_until_gone_from(cluster, &node)?;
 
-        cluster.node_names().iter().try_for_each(|node| cluster.sh(node, "ip link delete lan").map(drop))
+        cluster
+            .node_names()
+            .iter()
+            .try_for_each(|node| cluster.sh(node, "ip link delete lan").map(drop))
     })
 }
 
@@ -321,7 +347,9 @@ fn campaign_tasks_leave_a_deleted_bridge() -> Result<()> {
     with_cluster("no-bridge", THREE_NODES, |cluster| {
         let node = start(cluster, &app(1))?;
         cluster.sh(&node, "ip link delete dray-vx && ip link delete dray0")?;
-        wait::until("the agent to exit", WAIT_TIMEOUT, || Ok(cluster.pid(&node).is_err().then_some(())))?;
+        wait::until("the agent to exit", WAIT_TIMEOUT, || {
+            Ok(cluster.pid(&node).is_err().then_some(()))
+        })?;
 
         cluster.ctl(&["local", "start", &node])?;
         wait_until_gone_from(cluster, &node)?;
@@ -332,11 +360,14 @@ fn campaign_tasks_leave_a_deleted_bridge() -> Result<()> {
 #[test]
 #[ignore = "disturbs other users of loop devices"]
 fn campaign_foreign_loop_device_on_dead_storage_blocks_no_volume() -> Result<()> {
-    const ATTACH: &str = "truncate -s 300M dead.img && mkfs.xfs -q dead.img && mkdir dead && mount -o loop dead.img dead \
-        && truncate -s 1M dead/file && losetup --find --show dead/file && xfs_io -x -c shutdown dead && umount --lazy dead";
+    const ATTACH: &str = "truncate -s 300M dead.img && mkfs.xfs -q dead.img && mkdir dead && \
+                          mount -o loop dead.img dead && truncate -s 1M dead/file && losetup \
+                          --find --show dead/file && xfs_io -x -c shutdown dead && umount --lazy \
+                          dead";
 
     with_cluster("dead-loop", TWO_NODES, |cluster| {
-        let device = cluster.sh("client", &format!("cd {} && {ATTACH}", cluster.dir().display()))?;
+        let device =
+            cluster.sh("client", &format!("cd {} && {ATTACH}", cluster.dir().display()))?;
         let started = start(cluster, &with_replica(&app(1)));
 
         let detach = "import fcntl; fcntl.ioctl(0, 0x4C01)";
@@ -392,7 +423,9 @@ fn named_command(message: &str) -> Result<String> {
 }
 
 fn wait_until_thawed(pid: i32) -> Result<()> {
-    wait::until("the task to run", WAIT_TIMEOUT, || Ok((!process::is_set_to_freeze(pid)).then_some(())))
+    wait::until("the task to run", WAIT_TIMEOUT, || {
+        Ok((!process::is_set_to_freeze(pid)).then_some(()))
+    })
 }
 
 fn wait_until_gone_from(cluster: &Cluster, node: &str) -> Result<()> {

@@ -1,13 +1,15 @@
 //! Files keep their device and inode numbers. Separate kernels are tested in `tests/vm`.
 
-use crate::TWO_NODES;
+use std::process::Command;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_handover};
 use dray_e2e::wait;
 use serde_json::json;
-use std::process::Command;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const TASK: &str = "files-0";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,17 +35,30 @@ fn copied_files_keep_their_inodes_and_locks_need_consent() -> Result<()> {
         let before = start(cluster)?;
 
         let dry_run = cluster.ctl_output(&["migrate", TASK, "--dry-run"], b"")?;
-        ensure!(!dry_run.status.success() && format!("{dry_run:?}").contains("/tmp/flock"), "{dry_run:?}");
+        ensure!(
+            !dry_run.status.success() && format!("{dry_run:?}").contains("/tmp/flock"),
+            "{dry_run:?}"
+        );
         crate::side_effects::wait_for_migratable(cluster, TASK, "no")?;
         let refused = cluster.wait_for_migration(&cluster.migrate(TASK, &nodes(cluster)?.1)?)?;
         ensure!(refused.failure.contains("--allow-file-renumbering"), "{refused:?}");
 
         for verify in ["state", "contents"] {
-            cluster.ctl(&["migrate", TASK, "--wait", "--allow-file-renumbering", "--verify", verify])?;
+            cluster.ctl(&[
+                "migrate",
+                TASK,
+                "--wait",
+                "--allow-file-renumbering",
+                "--verify",
+                verify,
+            ])?;
             let output = cluster.ctl(&["get", "migrations", "-o", "yaml"])?;
             ensure!(output.contains("filesRenumbered: true"), "{output}");
             let after = numbers(cluster, TASK)?;
-            ensure!(after.inodes == before.inodes && after.devices != before.devices, "{before:?} {after:?}");
+            ensure!(
+                after.inodes == before.inodes && after.devices != before.devices,
+                "{before:?} {after:?}"
+            );
         }
         Ok(())
     })
@@ -64,11 +79,17 @@ fn target_takes_the_inodes_of_a_layer_that_it_built_differently() -> Result<()> 
 
         let mut renumber = Command::new("nsenter");
         renumber.args(["-m", "-t", &cluster.pid(&home)?.to_string(), "sh", "-ec", RENUMBER]);
-        ensure!(renumber.arg(cluster.data_dir(&home)?).status()?.success(), "failed to change the layers");
+        ensure!(
+            renumber.arg(cluster.data_dir(&home)?).status()?.success(),
+            "failed to change the layers"
+        );
 
         for _ in 0..2 {
             cluster.ctl(&migrate)?;
-            ensure!(numbers(cluster, TASK)?.inodes == before.inodes, "the task's files have other inodes");
+            ensure!(
+                numbers(cluster, TASK)?.inodes == before.inodes,
+                "the task's files have other inodes"
+            );
         }
         Ok(())
     })
@@ -103,7 +124,8 @@ fn handed_over_mounts_survive_commits_rollbacks_and_crashes() -> Result<()> {
             let _failing = cluster.failpoint(&target, point, FaultAction::Fail)?;
             let ended = cluster.wait_for_migration(&cluster.migrate(TASK, &target)?)?;
             ensure!(ended.phase == "aborted" && ended.failure.contains(point.name()), "{ended:?}");
-            check_unchanged(cluster, &before).with_context(|| format!("after a failure at {point:?}"))?;
+            check_unchanged(cluster, &before)
+                .with_context(|| format!("after a failure at {point:?}"))?;
         }
 
         // The source's agent is killed before the commit, and then the target's after it.
@@ -118,7 +140,8 @@ fn handed_over_mounts_survive_commits_rollbacks_and_crashes() -> Result<()> {
             drop(paused);
             cluster.up()?;
             cluster.wait_for_migration(&migration)?;
-            check_unchanged(cluster, &before).with_context(|| format!("after a crash at {point:?}"))?;
+            check_unchanged(cluster, &before)
+                .with_context(|| format!("after a crash at {point:?}"))?;
         }
 
         let (source, target) = nodes(cluster)?;
@@ -138,11 +161,11 @@ fn handed_over_mounts_survive_commits_rollbacks_and_crashes() -> Result<()> {
 #[test]
 fn replicated_volume_is_copied_instead_of_handed_over() -> Result<()> {
     with_handover("twofiles", TWO_NODES, |cluster| {
-        let volume =
-            "volumes: [{ name: data, mountPath: /data, size: 16Mi, replicas: 2 }]\n        resources:";
+        let volume = "volumes: [{ name: data, mountPath: /data, size: 16Mi, replicas: 2 }]\n        resources:";
         cluster.import("busybox")?;
-        cluster
-            .apply(&dray_e2e::manifest::shell("files", 1, "exec sleep 9999").replace("resources:", volume))?;
+        cluster.apply(
+            &dray_e2e::manifest::shell("files", 1, "exec sleep 9999").replace("resources:", volume),
+        )?;
         cluster.wait_running(TASK)?;
 
         let plan = cluster.ctl(&["migrate", TASK, "--dry-run"])?;
@@ -162,8 +185,7 @@ fn start(cluster: &Cluster) -> Result<Numbers> {
         "migration": { "downtimeBudget": "5s" },
         "template": { "terminationGracePeriod": "0s", "containers": [container] },
     });
-    let manifest =
-        json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "files" }, "spec": spec });
+    let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "files" }, "spec": spec });
 
     cluster.import("python")?;
     cluster.apply(&manifest.to_string())?;
@@ -173,7 +195,8 @@ fn start(cluster: &Cluster) -> Result<Numbers> {
 fn numbers(cluster: &Cluster, task: &str) -> Result<Numbers> {
     wait::until("the task's report", WAIT_TIMEOUT, || {
         let report = cluster.ctl(&["exec", task, "--", "python3", "-B", "-c", ASK])?;
-        let (inodes, devices) = report.split_once(" on ").context("the task has failed its own checks")?;
+        let (inodes, devices) =
+            report.split_once(" on ").context("the task has failed its own checks")?;
         Ok(Some(Numbers { inodes: inodes.to_owned(), devices: devices.to_owned() }))
     })
 }
@@ -187,6 +210,7 @@ fn check_unchanged(cluster: &Cluster, before: &Numbers) -> Result<()> {
 /// Returns the task's node and the other one.
 fn nodes(cluster: &Cluster) -> Result<(String, String)> {
     let source = cluster.wait_running(TASK)?.node;
-    let target = cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
+    let target =
+        cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
     Ok((source, target))
 }

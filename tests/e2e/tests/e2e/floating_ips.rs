@@ -1,19 +1,22 @@
-//! Floating IPs: what they admit, that their connections need no former node, and that they never have two owners.
+//! Floating IPs: what they admit, that their connections need no former node, and that they never
+//! have two owners.
 
-use crate::{THREE_NODES, TWO_NODES};
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::outside::CLIENT;
 use dray_e2e::shop::{ADDRESS, pool};
 use dray_e2e::{short_or_full, wait};
-use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
+
+use crate::{THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Answers everything on the TCP and UDP ports 7000, 7001 and 40000 with the client's address. Holds a TCP connection
-/// and a UDP flow to the client machine, which it only echoes on.
+/// Answers everything on the TCP and UDP ports 7000, 7001 and 40000 with the client's address.
+/// Holds a TCP connection and a UDP flow to the client machine, which it only echoes on.
 const SERVER: &str = r#"
 import socket as s, threading, time
 def run(f, *a): threading.Thread(target=f, args=a, daemon=True).start()
@@ -36,7 +39,8 @@ u = s.socket(type=s.SOCK_DGRAM); u.connect(("10.77.0.200", 9000)); u.send(b"hell
 time.sleep(3600)
 "#;
 
-/// Prints what each `PROTOCOL/PORT` of an address answers to a packet that needs two fragments, or `closed`.
+/// Prints what each `PROTOCOL/PORT` of an address answers to a packet that needs two fragments, or
+/// `closed`.
 const ASK: &str = r#"
 import socket as s, sys
 for protocol, port in (one.split("/") for one in sys.argv[2:]):
@@ -45,7 +49,8 @@ for protocol, port in (one.split("/") for one in sys.argv[2:]):
     except OSError: print("closed", end=" ")
 "#;
 
-/// Uses one connection in each direction all the time. At the end, also uses the task's UDP flow, which was idle.
+/// Uses one connection in each direction all the time. At the end, also uses the task's UDP flow,
+/// which was idle.
 const HOLD: &str = r#"
 import select, socket as s, sys
 u = s.socket(type=s.SOCK_DGRAM); u.bind(("", 9000)); l = s.create_server(("", 9000)); s.setdefaulttimeout(20); l.settimeout(30); u.settimeout(10)
@@ -79,8 +84,9 @@ fn server(name: &str, fields: &str) -> String {
         "ports": [{ "port": 7000 }, { "port": 7000, "protocol": "udp" }],
     });
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, lease: 0s, update: {{minReady: 0s}}, \
-         template: {{terminationGracePeriod: 0s, containers: [{container}]}}}}}}"
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, \
+         lease: 0s, update: {{minReady: 0s}}, template: {{terminationGracePeriod: 0s, containers: \
+         [{container}]}}}}}}"
     )
 }
 
@@ -115,7 +121,16 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
         for node in &nodes[..2] {
             let answers = cluster.python(node, ASK, &[ADDRESS, "tcp/7000", "udp/7000"])?;
             ensure!(answers.matches("10.88.").count() == 2, "from {node}: {answers}");
-            cluster.ctl(&["local", "exec", node, "busybox", "nslookup", "-type=a", "echo.", "10.88.0.1"])?;
+            cluster.ctl(&[
+                "local",
+                "exec",
+                node,
+                "busybox",
+                "nslookup",
+                "-type=a",
+                "echo.",
+                "10.88.0.1",
+            ])?;
         }
         check_arp_during_freeze(cluster, &nodes)?;
         for (source, target) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[2])] {
@@ -129,11 +144,13 @@ fn connections_outlive_their_former_nodes() -> Result<()> {
     })
 }
 
-/// Migrates the task to the second node and back. The source answers while the task is frozen, and stops in time even
-/// if it doesn't learn of the commit.
+/// Migrates the task to the second node and back. The source answers while the task is frozen, and
+/// stops in time even if it doesn't learn of the commit.
 fn check_arp_during_freeze(cluster: &Cluster, nodes: &[String]) -> Result<()> {
-    let arping =
-        || cluster.ctl(&["local", "exec", "client", "busybox", "arping", "-f", "-w5", "-Ieth0", ADDRESS]);
+    let arping = || {
+        cluster
+            .ctl(&["local", "exec", "client", "busybox", "arping", "-f", "-w5", "-Ieth0", ADDRESS])
+    };
     let watching = cluster.start_script(WATCH_ARP, &[ADDRESS])?;
     let paused = cluster.failpoint(&nodes[1], FaultPoint::TargetRestored, FaultAction::Pause)?;
     cluster.migrate("echo-0", &nodes[1])?;
@@ -141,7 +158,9 @@ fn check_arp_during_freeze(cluster: &Cluster, nodes: &[String]) -> Result<()> {
     arping()?;
     let cut = Partition::between(cluster, "scheduler-1", &nodes[0])?;
     drop(paused);
-    wait::until("the commit", WAIT_TIMEOUT, || Ok((cluster.task("echo-0")?.node == nodes[1]).then_some(())))?;
+    wait::until("the commit", WAIT_TIMEOUT, || {
+        Ok((cluster.task("echo-0")?.node == nodes[1]).then_some(()))
+    })?;
     wait_for_answers(cluster, "tcp/7000", CLIENT)?;
     let owners = watching.finish()?;
     ensure!(owners == "2", "the owner should change once, but there were {owners} in turn");
@@ -182,8 +201,9 @@ fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
             "import socket, sys; l = socket.create_server(('', 9001)); print(); sys.stdin.read()",
             &[],
         )?;
-        let from =
-            |task, args: &[&str]| cluster.ctl(&[&["exec", task, "--", "python3", "-c", ASK], args].concat());
+        let from = |task, args: &[&str]| {
+            cluster.ctl(&[&["exec", task, "--", "python3", "-c", ASK], args].concat())
+        };
         let connect = "import socket; socket.create_connection(('10.77.0.200', 9001), 2, ('', 0))";
         ensure!(
             cluster.ctl(&["exec", "echo-0", "--", "python3", "-c", connect]).is_err(),
@@ -208,7 +228,10 @@ fn policies_hold_and_bad_addresses_are_refused() -> Result<()> {
             (pool("10.77.0.150"), "10.77.0.151 is in use by workload other"),
             (pool("10.77.0.10-10.77.0.151"), "contains 10.77.0.11, the address of node-1"),
             (pool("10.88.3.16/28"), "overlaps the tasks' range"),
-            (pool("10.77.0.150").replace("10.77.0.0", "192.0.2.0"), "the nodes' networks are 10.77.0.0/24"),
+            (
+                pool("10.77.0.150").replace("10.77.0.0", "192.0.2.0"),
+                "the nodes' networks are 10.77.0.0/24",
+            ),
         ];
         for (manifest, expected) in refusals {
             let refusal = cluster.ctl_refused(&["apply", "-f", "-"], manifest.as_bytes())?;
@@ -236,16 +259,22 @@ fn tasks_start_together_and_follow_a_changed_address() -> Result<()> {
         cluster.import("python")?;
         cluster.apply(&pool("10.77.0.150-10.77.0.159"))?;
         let apply = |fields| {
-            cluster
-                .ctl_with_stdin(&["apply", "-f", "-", "--timeout", "60s"], server("echo", fields).as_bytes())
+            cluster.ctl_with_stdin(
+                &["apply", "-f", "-", "--timeout", "60s"],
+                server("echo", fields).as_bytes(),
+            )
         };
         apply("floatingIP: auto, replicas: 8")?;
-        let failed: Vec<_> =
-            cluster.events()?.into_iter().filter(|event| event.message.contains("failed")).collect();
+        let failed: Vec<_> = cluster
+            .events()?
+            .into_iter()
+            .filter(|event| event.message.contains("failed"))
+            .collect();
         ensure!(failed.is_empty(), "{failed:?}");
         for (fields, shown) in [("floatingIP: 10.77.0.159", "10.77.0.159"), ("priority: 0", "")] {
             apply(fields)?;
-            let address = cluster.ctl(&["get", "task", "echo-0", "-o", "jsonpath={.floatingIP}"])?;
+            let address =
+                cluster.ctl(&["get", "task", "echo-0", "-o", "jsonpath={.floatingIP}"])?;
             ensure!(address.trim() == shown, "{fields}: {address}");
         }
         Ok(())
@@ -257,7 +286,10 @@ fn tasks_start_together_and_follow_a_changed_address() -> Result<()> {
 fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
     with_cluster("floating-hook", TWO_NODES, |cluster| {
         let (hook, log) = (cluster.dir().join("hook"), cluster.dir().join("hook.log"));
-        std::fs::write(&hook, format!("#!/bin/sh\necho $DRAY_NODE $1 $2 $DRAY_TASK >>{}\n", log.display()))?;
+        std::fs::write(
+            &hook,
+            format!("#!/bin/sh\necho $DRAY_NODE $1 $2 $DRAY_TASK >>{}\n", log.display()),
+        )?;
         std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755))?;
         for node in cluster.node_names() {
             cluster.configure(&node, &format!("floating_ip_hook = {hook:?}"))?;
@@ -272,7 +304,10 @@ fn hook_follows_the_address_while_the_former_node_forwards() -> Result<()> {
         wait::until_ok("the hook to follow, and the detour to show", WAIT_TIMEOUT, || {
             let called = std::fs::read_to_string(&log)?;
             let node = cluster.ctl(&["describe", "node", &nodes[0]])?;
-            ensure!(called.starts_with(&calls.concat()) && node.contains("(echo-0 1)"), "{called}{node}");
+            ensure!(
+                called.starts_with(&calls.concat()) && node.contains("(echo-0 1)"),
+                "{called}{node}"
+            );
             Ok(())
         })?;
         holding.finish()?;

@@ -1,18 +1,21 @@
-//! HTTP, TCP and exec health checks against real applications: readiness, restarts, and probes during
-//! migration.
+//! HTTP, TCP and exec health checks against real applications: readiness, restarts, and probes
+//! during migration.
 
-use crate::TWO_NODES;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the manifest of a shell workload with `probes`, a YAML fragment, added to its container.
 fn shell_with_probes(name: &str, script: &str, probes: &str) -> String {
-    shell(name, 1, script).replace("        resources:", &format!("        {probes}\n        resources:"))
+    shell(name, 1, script)
+        .replace("        resources:", &format!("        {probes}\n        resources:"))
 }
 
 /// Waits until the task is running and its readiness equals `ready`.
@@ -29,15 +32,19 @@ fn healthcheck_drives_readiness_and_restarts() -> Result<()> {
     with_cluster("health", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let script = "mkdir /www; httpd -p 8080 -h /www; while sleep 1; do :; done";
-        let probe = "healthcheck: { http: { port: 8080, path: /healthz }, interval: 1s, timeout: 1s, startPeriod: 1day }";
+        let probe = "healthcheck: { http: { port: 8080, path: /healthz }, interval: 1s, timeout: \
+                     1s, startPeriod: 1day }";
         cluster.apply(&shell_with_probes("web", script, probe))?;
         wait::until_ok("the readiness failure to be reported", WAIT_TIMEOUT, || {
             let task = cluster.task("web-0")?;
-            ensure!(!task.ready && task.message == "readiness: HTTP 404 from :8080/healthz", "{task:?}");
+            ensure!(
+                !task.ready && task.message == "readiness: HTTP 404 from :8080/healthz",
+                "{task:?}"
+            );
             Ok(())
         })?;
-        let waited =
-            cluster.ctl_refused(&["scale", "web", "--replicas", "1", "--wait", "--timeout", "1s"], b"")?;
+        let waited = cluster
+            .ctl_refused(&["scale", "web", "--replicas", "1", "--wait", "--timeout", "1s"], b"")?;
         ensure!(waited.contains("0 of 1 ready"), "{waited}");
         cluster.ctl(&["exec", "web-0", "--", "touch", "/www/healthz"])?;
         cluster.ctl(&["scale", "web", "--replicas", "1", "--wait", "--timeout", "60s"])?;
@@ -56,13 +63,17 @@ fn healthcheck_drives_readiness_and_restarts() -> Result<()> {
             events.iter().any(|event| event.reason == reason && event.message.contains(message))
         };
         ensure!(has_event("Ready", "on node-"), "{events:?}");
-        ensure!(has_event("BackOff", "HTTP 404 from :8080/healthz, 3 times in a row"), "{events:?}");
+        ensure!(
+            has_event("BackOff", "HTTP 404 from :8080/healthz, 3 times in a row"),
+            "{events:?}"
+        );
         check_separate_liveness_probe(cluster)?;
         cluster.ctl(&["delete", "workload", "web", "db", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
-/// Checks that with a separate `livenessProbe`, a failing readiness probe doesn't restart the container.
+/// Checks that with a separate `livenessProbe`, a failing readiness probe doesn't restart the
+/// container.
 fn check_separate_liveness_probe(cluster: &Cluster) -> Result<()> {
     let probes =
         "healthcheck: { exec: { command: [test, -e, /tmp/ready] }, interval: 500ms, timeout: 500ms, startPeriod: 0s }
@@ -80,12 +91,14 @@ fn check_separate_liveness_probe(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// CRIU can't dump a container while an exec probe runs in it. This test's probe runs much of the time.
+/// CRIU can't dump a container while an exec probe runs in it. This test's probe runs much of the
+/// time.
 #[test]
 fn frequent_exec_probe_does_not_disturb_migration() -> Result<()> {
     with_cluster("probed-moves", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        let probe = "healthcheck: { exec: { command: [sleep, \"0.3\"] }, interval: 1s, timeout: 1s, failureThreshold: 30 }";
+        let probe = "healthcheck: { exec: { command: [sleep, \"0.3\"] }, interval: 1s, timeout: \
+                     1s, failureThreshold: 30 }";
         cluster.apply(&shell_with_probes("counter", COUNTER_SCRIPT, probe))?;
         wait_for_readiness(cluster, "counter-0", true)?;
         for _ in 0..4 {
@@ -111,7 +124,8 @@ fn init_reaps_orphans_and_readiness_probe_never_restarts() -> Result<()> {
         readinessProbe: { tcp: { port: 1 }, interval: 100ms, timeout: 100ms, failureThreshold: 1, startPeriod: 0s }";
         cluster.apply(&shell_with_probes("app", "(sleep 0.1 &); exec sleep 9999", fields))?;
         let source = cluster.wait_running("app-0")?.node;
-        let target = cluster.node_names().into_iter().find(|node| *node != source).unwrap_or_default();
+        let target =
+            cluster.node_names().into_iter().find(|node| *node != source).unwrap_or_default();
         cluster.migrate_and_wait("app-0", &target)?;
         let states = cluster.ctl(&["exec", "app-0", "sh", "-c", "cat /proc/[0-9]*/stat"])?;
         ensure!(states.starts_with("1 (.dray-init)") && !states.contains(") Z "), "{states}");

@@ -1,12 +1,14 @@
 //! State that CRIU loses or changes without an error. Each script sets up such state, and checks it
 //! after the migrations.
 
-use crate::TWO_NODES;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::{manifest, wait};
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 pub(crate) const TASK: &str = "subject-0";
 
@@ -24,7 +26,11 @@ def pause(step):
 ";
 
 /// Runs a script and `body`, then lets the script run to its end.
-pub(crate) fn with_script(name: &str, script: &str, body: fn(&Cluster) -> Result<()>) -> Result<()> {
+pub(crate) fn with_script(
+    name: &str,
+    script: &str,
+    body: fn(&Cluster) -> Result<()>,
+) -> Result<()> {
     with_manifest(name, &script_manifest(script), body)
 }
 
@@ -32,7 +38,11 @@ pub(crate) fn script_manifest(script: &str) -> String {
     manifest::python("subject", &format!("{PRELUDE}{script}pause('end')"))
 }
 
-pub(crate) fn with_manifest(name: &str, manifest: &str, body: fn(&Cluster) -> Result<()>) -> Result<()> {
+pub(crate) fn with_manifest(
+    name: &str,
+    manifest: &str,
+    body: fn(&Cluster) -> Result<()>,
+) -> Result<()> {
     with_cluster(name, TWO_NODES, |cluster| {
         cluster.import("python")?;
         cluster.apply(manifest)?;
@@ -116,9 +126,13 @@ fn no_thread_resumes_inside_another_vdso() -> Result<()> {
         wait_for_step(cluster, "stopped")?;
         expect_rollback(cluster, "was frozen inside a vDSO")?;
 
-        for step in
-            ["in handler", "stopped in handler", "deep in a coroutine", "nested", "too much to search"]
-        {
+        for step in [
+            "in handler",
+            "stopped in handler",
+            "deep in a coroutine",
+            "nested",
+            "too much to search",
+        ] {
             resume(cluster)?;
             wait_for_step(cluster, step)?;
             expect_rollback(cluster, "may return into a vDSO")?;
@@ -186,14 +200,17 @@ fn watch_stays_on_its_symlink() -> Result<()> {
 
 #[test]
 fn lucene_lock_outside_of_volumes_blocks() -> Result<()> {
-    const SCRIPT: &str = "lock = os.open('/tmp/write.lock', os.O_CREAT | os.O_RDWR); os.lockf(lock, os.F_LOCK, 0); pause('blocked')";
+    const SCRIPT: &str = "lock = os.open('/tmp/write.lock', os.O_CREAT | os.O_RDWR); \
+                          os.lockf(lock, os.F_LOCK, 0); pause('blocked')";
 
     with_cluster("lucene", TWO_NODES, |cluster| {
         cluster.import("python")?;
         let manifest =
             manifest::python("subject", &format!("{PRELUDE}pause('free'); {SCRIPT}; pause('end')"));
         cluster.ctl(&["cordon", "node-2"])?;
-        cluster.apply(&manifest.replace("allowFileRenumbering: true", "allowFileRenumbering: false"))?;
+        cluster.apply(
+            &manifest.replace("allowFileRenumbering: true", "allowFileRenumbering: false"),
+        )?;
         wait_for_step(cluster, "free")?;
         cluster.ctl(&["uncordon", "node-2"])?;
 

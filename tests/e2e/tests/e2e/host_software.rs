@@ -43,7 +43,8 @@ fn campaign_works_beside_ufw() -> Result<()> {
 fn campaign_works_beside_firewalld() -> Result<()> {
     check_firewall(
         "firewall-cmd",
-        "firewall-offline-cmd --add-port 7100/tcp --add-port 4789/udp && mkdir /run/dbus && dbus-daemon --system && firewalld",
+        "firewall-offline-cmd --add-port 7100/tcp --add-port 4789/udp && mkdir /run/dbus && \
+         dbus-daemon --system && firewalld",
     )
 }
 
@@ -82,13 +83,17 @@ fn check_firewall(program: &str, start: &str) -> Result<()> {
         let published = "ports: [{ port: 80, publish: 8080 }]\n        resources:";
         cluster.import("busybox")?;
         cluster.ctl(&["cordon", "node-2"])?;
-        cluster.apply(&shell("app", 1, "exec httpd -f -h /etc").replace("resources:", published))?;
+        cluster
+            .apply(&shell("app", 1, "exec httpd -f -h /etc").replace("resources:", published))?;
         wait_until_working(cluster)?;
 
         let mut host = HostShell::open(cluster)?;
         host.run(start)?;
-        let described = cluster.wait_for_output(&["describe", "node", NODE], &format!("run `{program} "))?;
-        host.run(described.split('`').find(|text| text.starts_with(program)).context("no command")?)?;
+        let described =
+            cluster.wait_for_output(&["describe", "node", NODE], &format!("run `{program} "))?;
+        host.run(
+            described.split('`').find(|text| text.starts_with(program)).context("no command")?,
+        )?;
         wait_until_working(cluster)?;
 
         // Now the firewall has started first.
@@ -104,7 +109,8 @@ fn check_firewall(program: &str, start: &str) -> Result<()> {
 fn wait_until_working(cluster: &Cluster) -> Result<()> {
     let inside = format!("nslookup -type=a app. && nc -w1 {CLIENT} 9000 -e true");
     let _server = cluster.start_script(SERVER, &[])?;
-    let outside = format!("curl -fsS -m2 --noproxy '*' {}:8080/hosts", cluster.member(NODE)?.underlay());
+    let outside =
+        format!("curl -fsS -m2 --noproxy '*' {}:8080/hosts", cluster.member(NODE)?.underlay());
 
     wait::until_ok("the task's network to work", WAIT_TIMEOUT, || {
         cluster.ctl(&["exec", "app-0", "--", "sh", "-c", &inside])?;
@@ -120,8 +126,11 @@ impl HostShell {
     fn open(cluster: &Cluster) -> Result<HostShell> {
         let root = repository().join("target/host-software");
         let script = "tests/e2e/tests/e2e/host_software.sh";
-        let unpacked =
-            Command::new("flock").args([script, script]).arg(&root).current_dir(repository()).status()?;
+        let unpacked = Command::new("flock")
+            .args([script, script])
+            .arg(&root)
+            .current_dir(repository())
+            .status()?;
         ensure!(unpacked.success(), "failed to unpack the packages");
 
         let mut command = cluster.command(&[

@@ -1,17 +1,20 @@
-//! Behavior that is common in public images works, also after migrations and in a restored checkpoint.
+//! Behavior that is common in public images works, also after migrations and in a restored
+//! checkpoint.
 
-use crate::TWO_NODES;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
-use dray_e2e::wait;
 use std::collections::BTreeSet;
 use std::process::Command;
 use std::time::Duration;
 
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::wait;
+
+use crate::TWO_NODES;
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Script that builds a root file system. busybox drops set-user-ID privileges for most applets, but not for
-/// `ping`.
+/// Script that builds a root file system. busybox drops set-user-ID privileges for most applets,
+/// but not for `ping`.
 const ROOTFS_SCRIPT: &str = r"
     mkdir -p bin etc run var suid caps home/app opt/old/inner
     for dir in bin suid caps; do cp /bin/busybox $dir; done
@@ -35,8 +38,8 @@ const SERVER: &str = r#"
     volumes: [{name: data, mountPath: /var/run/app/data, size: 32Mi}]"#;
 
 /// Script that prints which of the three copies of busybox may open a raw socket.
-const PING_SCRIPT: &str =
-    "for dir in bin suid caps; do /$dir/busybox ping -c 1 127.0.0.1 >/dev/null 2>&1 && echo $dir; done; true";
+const PING_SCRIPT: &str = "for dir in bin suid caps; do /$dir/busybox ping -c 1 127.0.0.1 \
+                           >/dev/null 2>&1 && echo $dir; done; true";
 
 const LOCKED: &str = "command: [sleep, '9999'], user: '70000', workingDir: /work, tmpfs: [{mountPath: /tmp}],
     volumes: [{name: seed, mountPath: /seed, size: 16Mi, fromImage: true}],
@@ -54,8 +57,11 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
             let task = format!("{name}-0");
             cluster.apply(&manifest(name, container))?;
             let home = cluster.wait_running(&task)?.node;
-            let away =
-                cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+            let away = cluster
+                .node_names()
+                .into_iter()
+                .find(|node| *node != home)
+                .context("no second node")?;
             wait::until_ok("the application to start", WAIT_TIMEOUT, || check(cluster, &task))?;
             let generation = |task: &str| cluster.ctl(&["exec", task, "cat", "/.dray-generation"]);
             let first = generation(&task)?;
@@ -65,11 +71,22 @@ fn common_image_behavior_survives_migration_and_restore() -> Result<()> {
             }
             ensure!(cluster.task(&task)?.restarts == 0, "{task} was restarted");
             cluster.ctl(&["checkpoint", "create", &task, "--name", name, "--leave-running"])?;
-            cluster.ctl(&["checkpoint", "restore", name, "--as", &format!("{name}-copy"), "--wait"])?;
+            cluster.ctl(&[
+                "checkpoint",
+                "restore",
+                name,
+                "--as",
+                &format!("{name}-copy"),
+                "--wait",
+            ])?;
             check(cluster, &format!("{name}-copy-0")).context("in the restored checkpoint")?;
-            ensure!(generation(&task)? == first, "migrating or checkpointing changed the generation");
+            ensure!(
+                generation(&task)? == first,
+                "migrating or checkpointing changed the generation"
+            );
             cluster.ctl(&["checkpoint", "restore", name, "--wait"])?;
-            let all = BTreeSet::from([first, generation(&task)?, generation(&format!("{name}-copy-0"))?]);
+            let all =
+                BTreeSet::from([first, generation(&task)?, generation(&format!("{name}-copy-0"))?]);
             ensure!(all.len() == 3, "each restore must create a new generation, got {all:?}");
         }
         Ok(())
@@ -83,12 +100,18 @@ fn interrupted_copy_from_the_image_is_completed_on_another_node() -> Result<()> 
         import(cluster)?;
         cluster.apply(&manifest("locked", LOCKED))?;
         cluster.wait_running(task)?;
-        let pid = cluster.processes_of(task)?.into_values().flatten().next().context("no process")?;
+        let pid =
+            cluster.processes_of(task)?.into_values().flatten().next().context("no process")?;
 
         // What a crash in the middle of the copy leaves.
         let seed = format!("/proc/{pid}/root/seed");
         cluster.ctl(&["exec", task, "--", "sh", "-c", "rm -r /seed/* && touch /seed/.part"])?;
-        rustix::fs::setxattr(&seed, "trusted.dray.filling.main", &[], rustix::fs::XattrFlags::empty())?;
+        rustix::fs::setxattr(
+            &seed,
+            "trusted.dray.filling.main",
+            &[],
+            rustix::fs::XattrFlags::empty(),
+        )?;
 
         cluster.ctl(&["migrate", task, "--wait"])?;
         cluster.ctl(&["restart", "locked"])?;
@@ -111,7 +134,8 @@ fn check_server(cluster: &Cluster, task: &str) -> Result<()> {
             ("ls /opt; cat /new/inner/file", "kept"),
             ("stat -c %s /dev/shm/file; stat -fc %b /dev/shm /run/app", "1048576 24576 256"),
             (
-                "stat -c %g /home/app; stat -c %U /home/app/file /run/app/file /run/app/data/cache/file",
+                "stat -c %g /home/app; stat -c %U /home/app/file /run/app/file \
+                 /run/app/data/cache/file",
                 "197121 app app app",
             ),
             ("grep -c nameserver /etc/resolv.conf", "1"),
@@ -131,16 +155,21 @@ fn check_locked(cluster: &Cluster, task: &str) -> Result<()> {
                 "70000:750 sown /nowhere",
             ),
             ("touch /file /tmp/file", "touch: /file: Read-only file system"),
-            ("grep -E 'CapBnd|NoNewPrivs' /proc/1/status", "CapBnd: 0000000000002000 NoNewPrivs: 1"),
+            (
+                "grep -E 'CapBnd|NoNewPrivs' /proc/1/status",
+                "CapBnd: 0000000000002000 NoNewPrivs: 1",
+            ),
             (PING_SCRIPT, ""),
             ("cat /proc/sys/net/ipv4/ping_group_range", "0 65535"),
         ],
     )
 }
 
-/// Runs each command in the task and compares its output, with whitespace collapsed, to the expected text.
+/// Runs each command in the task and compares its output, with whitespace collapsed, to the
+/// expected text.
 fn check_outputs(cluster: &Cluster, task: &str, table: &[(&str, &str)]) -> Result<()> {
-    let script: Vec<_> = table.iter().map(|(command, _)| format!("echo $(exec 2>&1; {command})")).collect();
+    let script: Vec<_> =
+        table.iter().map(|(command, _)| format!("echo $(exec 2>&1; {command})")).collect();
     let printed = cluster.ctl(&["exec", task, "--", "sh", "-c", &script.join("\n")])?;
     let mut lines = printed.lines();
     for (command, expected) in table {
@@ -172,8 +201,10 @@ fn check_rejected_containers(cluster: &Cluster) -> Result<()> {
             "capability NET_ADMIN is not allowed",
         ),
     ] {
-        let stderr = cluster
-            .ctl_refused(&["apply", "--no-wait", "-f", "-"], manifest("never", container).as_bytes())?;
+        let stderr = cluster.ctl_refused(
+            &["apply", "--no-wait", "-f", "-"],
+            manifest("never", container).as_bytes(),
+        )?;
         ensure!(stderr.contains(reason), "{container}: {stderr}");
     }
     ensure!(cluster.tasks()?.is_empty(), "a rejected workload has tasks");

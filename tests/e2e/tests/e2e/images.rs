@@ -1,13 +1,16 @@
-//! Revisions stay pinned to their image when its tag is reassigned, and unused images are garbage-collected.
+//! Revisions stay pinned to their image when its tag is reassigned, and unused images are
+//! garbage-collected.
 
-use crate::THREE_NODES;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{shell, without_min_ready};
 use dray_e2e::wait;
-use std::path::Path;
-use std::process::Command;
-use std::time::Duration;
+
+use crate::THREE_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -15,12 +18,16 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 fn revision_keeps_its_image_after_retag() -> Result<()> {
     with_cluster("images", THREE_NODES, |cluster| {
         import(cluster, "one")?;
-        let app = shell("app", 1, "while :; do /bin/busybox sleep 1; done").replace("busybox:1", "app:1");
+        let app =
+            shell("app", 1, "while :; do /bin/busybox sleep 1; done").replace("busybox:1", "app:1");
         cluster.apply(&without_min_ready(&app))?;
         let task = cluster.wait_running("app-0")?;
         import(cluster, "two")?;
-        let other =
-            cluster.node_names().into_iter().find(|name| *name != task.node).context("no second node")?;
+        let other = cluster
+            .node_names()
+            .into_iter()
+            .find(|name| *name != task.node)
+            .context("no second node")?;
         cluster.migrate_and_wait("app-0", &other)?;
         ensure!(version(cluster, "app-0")? == "one", "the task's image changed during migration");
         cluster.ctl(&["scale", "app", "--replicas", "3", "--wait", "--timeout", "30s"])?;
@@ -52,10 +59,12 @@ fn import(cluster: &Cluster, version: &str) -> Result<()> {
     let root = dir.path().join("root");
     let archive = dir.path().join("app.tar");
     std::fs::create_dir_all(root.join("bin"))?;
-    std::fs::copy("/bin/busybox", root.join("bin/busybox")).context("busybox-static must be installed")?;
+    std::fs::copy("/bin/busybox", root.join("bin/busybox"))
+        .context("busybox-static must be installed")?;
     std::os::unix::fs::symlink("busybox", root.join("bin/sh"))?;
     std::fs::write(root.join("version"), version)?;
-    let status = Command::new("tar").arg("-cf").arg(&archive).arg("-C").arg(&root).arg(".").status()?;
+    let status =
+        Command::new("tar").arg("-cf").arg(&archive).arg("-C").arg(&root).arg(".").status()?;
     ensure!(status.success(), "tar: {status}");
     cluster.ctl(&["image", "import", &archive.to_string_lossy(), "--name", "app:1"]).map(drop)
 }
@@ -72,9 +81,12 @@ fn wait_for_image_count(cluster: &Cluster, wanted: usize) -> Result<()> {
             let images = cluster.data_dir(&node)?.join("images");
             let blobs = count(&images.join("blobs/sha256"))?;
             let layers = count(&images.join("layers"))?;
-            // Each image has three blobs: manifest, config and layer. The layer is unpacked only where a task
-            // needs it.
-            ensure!(blobs == 3 * wanted && layers <= wanted, "{node} has {blobs} blobs, {layers} layers");
+            // Each image has three blobs: manifest, config and layer. The layer is unpacked only
+            // where a task needs it.
+            ensure!(
+                blobs == 3 * wanted && layers <= wanted,
+                "{node} has {blobs} blobs, {layers} layers"
+            );
         }
         Ok(())
     })

@@ -1,14 +1,16 @@
 //! The ingress: routes, certificates, bad input, and rolling updates behind it.
 
-use crate::{THREE_NODES, TWO_NODES};
+use std::process::Command;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, built_binary, with_cluster};
 use dray_e2e::outside::CLIENT;
 use dray_e2e::shop::{ADDRESS, INGRESS_TASK, Traffic, manifest};
 use dray_e2e::{short_or_full, wait};
 use serde_json::{Value, json};
-use std::process::Command;
-use std::time::Duration;
+
+use crate::{THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -30,7 +32,8 @@ for server in servers: server.kill(); server.wait()
 fn curl(cluster: &Cluster, args: &[&str]) -> Result<String> {
     let to = format!("::{ADDRESS}:");
     let output = cluster.ctl_output(
-        &[&["local", "exec", "client", "curl", "-sS", "--noproxy", "*", "--connect-to", &to], args].concat(),
+        &[&["local", "exec", "client", "curl", "-sS", "--noproxy", "*", "--connect-to", &to], args]
+            .concat(),
         b"",
     )?;
     Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
@@ -38,10 +41,12 @@ fn curl(cluster: &Cluster, args: &[&str]) -> Result<String> {
 
 /// Creates `NAME.crt` and `NAME.key` in the cluster's directory, and returns their paths.
 fn self_signed(cluster: &Cluster, name: &str, alternative_names: &str) -> Result<[String; 2]> {
-    let [crt, key] = ["crt", "key"].map(|kind| format!("{}/{name}.{kind}", cluster.dir().display()));
+    let [crt, key] =
+        ["crt", "key"].map(|kind| format!("{}/{name}.{kind}", cluster.dir().display()));
     let mut openssl = Command::new("openssl");
     openssl.args(
-        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=Tests -addext".split(' '),
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=Tests -addext"
+            .split(' '),
     );
     let made = openssl
         .args([&format!("subjectAltName={alternative_names}"), "-out", &crt, "-keyout", &key])
@@ -67,7 +72,11 @@ fn wait_for_row(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
 fn routes_are_served_and_changes_cut_no_websocket() -> Result<()> {
     with_cluster("ingress", TWO_NODES, |cluster| {
         cluster.enable_ingress(&[])?;
-        cluster.apply(&manifest("shop", 1, &json!([{ "host": "shop.localhost", "port": 8000 }])))?;
+        cluster.apply(&manifest(
+            "shop",
+            1,
+            &json!([{ "host": "shop.localhost", "port": 8000 }]),
+        ))?;
         cluster.wait_for_host("shop.localhost")?;
         let clients = cluster.start_clients("shop.localhost", [20, 0, 0])?;
         check_routes(cluster)?;
@@ -99,8 +108,7 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
         "ingress": [{ "host": "rpc.test", "port": 9000, "protocol": "grpc", "tls": "internal" }],
         "template": { "terminationGracePeriod": "0s", "containers": [{ "image": "caddy:2", "command": ["sh", "-c", h2c] }] },
     });
-    let rpc =
-        json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "rpc" }, "spec": spec });
+    let rpc = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "rpc" }, "spec": spec });
     cluster.apply(&format!("{}\n---\n{rpc}", manifest("api", 1, &routes)))?;
     for host in ["shop.localhost", "plain.test", "*.own.test", "rpc.test"] {
         cluster.wait_for_host(host)?;
@@ -118,26 +126,42 @@ fn check_routes(cluster: &Cluster) -> Result<()> {
         ("https://rpc.test/", &ca, "HTTP/2.0 2 200 ".into()),
     ];
     for (url, ca, expected) in table {
-        let answer =
-            curl(cluster, &[url, "--cacert", ca, "-w", " %{http_version} %{response_code} %{redirect_url}"])?;
+        let answer = curl(
+            cluster,
+            &[url, "--cacert", ca, "-w", " %{http_version} %{response_code} %{redirect_url}"],
+        )?;
         ensure!(answer == expected, "{url}: {answer:?}");
     }
-    let events =
-        curl(cluster, &["https://shop.localhost/events", "--cacert", &ca, "--no-buffer", "--max-time", "2"])?;
+    let events = curl(
+        cluster,
+        &["https://shop.localhost/events", "--cacert", &ca, "--no-buffer", "--max-time", "2"],
+    )?;
     ensure!(events.starts_with("data: first"), "{events}");
     wait_for_row(cluster, "*.own.test", "Tests")
 }
 
-/// Runs the port forwarder of a local cluster on the client machine, to leave the host's ports alone.
+/// Runs the port forwarder of a local cluster on the client machine, to leave the host's ports
+/// alone.
 fn check_localhost(cluster: &Cluster) -> Result<()> {
-    let script = "import subprocess, sys; p = subprocess.Popen(['setpriv', '--pdeathsig', 'KILL', *sys.argv[1:]], stderr=subprocess.DEVNULL); \
-                  print('ready'); sys.stdin.read(); p.kill(); p.wait()";
+    let script = "import subprocess, sys; p = subprocess.Popen(['setpriv', '--pdeathsig', 'KILL', \
+                  *sys.argv[1:]], stderr=subprocess.DEVNULL); print('ready'); sys.stdin.read(); \
+                  p.kill(); p.wait()";
     let [clusterctl, dir] =
         [&built_binary("clusterctl")?, cluster.dir()].map(|path| path.display().to_string());
-    let _forwarder = cluster.start_script(script, &[&clusterctl, "local", "--dir", &dir, "ports"])?;
+    let _forwarder =
+        cluster.start_script(script, &[&clusterctl, "local", "--dir", &dir, "ports"])?;
     wait::until_ok("localhost to lead to the ingress", WAIT_TIMEOUT, || {
         cluster
-            .ctl(&["local", "exec", "client", "curl", "-fsSk", "--noproxy", "*", "https://shop.localhost"])
+            .ctl(&[
+                "local",
+                "exec",
+                "client",
+                "curl",
+                "-fsSk",
+                "--noproxy",
+                "*",
+                "https://shop.localhost",
+            ])
             .map(drop)
     })
 }
@@ -153,7 +177,11 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["namespace", "create", "team"])?;
     let refusals = [
         (
-            manifest("blog.team", 0, &json!([{ "host": "shop.localhost", "path": "/x", "port": 1 }])),
+            manifest(
+                "blog.team",
+                0,
+                &json!([{ "host": "shop.localhost", "path": "/x", "port": 1 }]),
+            ),
             "belongs to the namespace default",
         ),
         (
@@ -190,12 +218,19 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
         &json!([{ "host": "shop.localhost", "port": 8000 }, { "host": "later.localhost", "port": 8000 }]),
     );
     let both = format!("{}\n---\n{later}", with("no_such X-Team red"));
-    let refusal = cluster.ctl_refused(&["apply", "-f", "-", "--timeout", "90s"], both.as_bytes())?;
-    ensure!(refusal.contains("keeps the previous ones: unrecognized directive: no_such"), "{refusal}");
+    let refusal =
+        cluster.ctl_refused(&["apply", "-f", "-", "--timeout", "90s"], both.as_bytes())?;
+    ensure!(
+        refusal.contains("keeps the previous ones: unrecognized directive: no_such"),
+        "{refusal}"
+    );
     wait_for_row(cluster, "blog.localhost", "unrecognized directive: no_such")?;
     cluster.wait_for_host("later.localhost")?;
     let answer = curl(cluster, &["-k", "https://blog.localhost", "-w", " %header{x-team}"])?;
-    ensure!(answer == format!("blog.team / {CLIENT} blue"), "the last valid route is gone: {answer}");
+    ensure!(
+        answer == format!("blog.team / {CLIENT} blue"),
+        "the last valid route is gone: {answer}"
+    );
     Ok(())
 }
 
@@ -204,9 +239,14 @@ fn check_bad_input(cluster: &Cluster) -> Result<()> {
 fn rolling_updates_fail_no_request() -> Result<()> {
     with_cluster("ingress-update", THREE_NODES, |cluster| {
         cluster.enable_ingress(&[])?;
-        cluster.apply(&manifest("shop", 2, &json!([{ "host": "shop.localhost", "port": 8000 }])))?;
+        cluster.apply(&manifest(
+            "shop",
+            2,
+            &json!([{ "host": "shop.localhost", "port": 8000 }]),
+        ))?;
         cluster.wait_for_host("shop.localhost")?;
-        let clients = cluster.start_clients("shop.localhost", [0, 8, short_or_full(2000, 10_000)])?;
+        let clients =
+            cluster.start_clients("shop.localhost", [0, 8, short_or_full(2000, 10_000)])?;
         for replicas in short_or_full(&["2", "1"][..], &["2", "3", "3", "2", "2", "1", "1"]) {
             cluster.ctl(&["scale", "shop", "--replicas", replicas, "--timeout", "90s"])?;
             cluster.ctl(&["restart", "shop", "--timeout", "90s"])?;
@@ -222,9 +262,12 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
         let [crt, _] = self_signed(cluster, "pebble", &format!("IP:{CLIENT}"))?;
         let _pebble = cluster.start_script(PEBBLE, &[&cluster.dir().display().to_string()])?;
         let server = format!("https://{CLIENT}:14000/dir");
-        // pebble's certificates are valid for five years, so this ratio has them renewed after eight seconds.
+        // pebble's certificates are valid for five years, so this ratio has them renewed after
+        // eight seconds.
         let options = ["--option=renew_interval 1s", "--option=renewal_window_ratio 0.99999995"];
-        cluster.enable_ingress(&[&["--acme-server", &server, "--acme-ca", &crt], &options[..]].concat())?;
+        cluster.enable_ingress(
+            &[&["--acme-server", &server, "--acme-ca", &crt], &options[..]].concat(),
+        )?;
         // Without options, the command keeps the earlier ones.
         cluster.ctl(&["ingress", "enable", "--timeout", "90s"])?;
         let routes = json!([{ "host": "shop.test", "port": 8000 }, { "host": "blocked.test", "port": 8000 }]);
@@ -232,7 +275,10 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
         cluster.wait_for_host("shop.test")?;
         let first = host(cluster, "shop.test")?;
         let root = format!("{}/root.pem", cluster.dir().display());
-        ensure!(first["issuer"].as_str().is_some_and(|issuer| issuer.contains("Pebble")), "{first}");
+        ensure!(
+            first["issuer"].as_str().is_some_and(|issuer| issuer.contains("Pebble")),
+            "{first}"
+        );
         wait_for_row(cluster, "blocked.test", "OrderFailed")?;
         // Caddy reads `renew_interval` only when it starts.
         cluster.ctl(&["restart", "ingress.dray-system", "--timeout", "90s"])?;
@@ -268,12 +314,20 @@ fn acme_certificates_are_renewed_and_failures_are_shown() -> Result<()> {
 fn campaign_certificates_survive_the_loss_of_the_node() -> Result<()> {
     with_cluster("ingress-lost", THREE_NODES, |cluster| {
         cluster.enable_ingress(&[])?;
-        cluster.apply(&manifest("shop", 2, &json!([{ "host": "shop.localhost", "port": 8000 }])))?;
+        cluster.apply(&manifest(
+            "shop",
+            2,
+            &json!([{ "host": "shop.localhost", "port": 8000 }]),
+        ))?;
         cluster.wait_for_host("shop.localhost")?;
         let ca = cluster.ingress_ca()?.display().to_string();
         let node = cluster.task(INGRESS_TASK)?.node;
-        let serial =
-            || curl(cluster, &["https://shop.localhost", "--cacert", &ca, "-f", "-m5", "-w", "%{certs}"]);
+        let serial = || {
+            curl(
+                cluster,
+                &["https://shop.localhost", "--cacert", &ca, "-f", "-m5", "-w", "%{certs}"],
+            )
+        };
         let before = serial()?;
         ensure!(before.contains("Serial Number"), "{before}");
         let replicated = || {
@@ -330,13 +384,20 @@ fn campaign_ingress_outlasts_its_agent_and_keeps_its_settings() -> Result<()> {
 
         cluster.ctl(&["ingress", "disable", "--timeout", "90s"])?;
         cluster.apply(
-            &manifest("other", 1, &json!([])).replace("\"replicas\"", "\"floatingIP\":\"auto\",\"replicas\""),
+            &manifest("other", 1, &json!([]))
+                .replace("\"replicas\"", "\"floatingIP\":\"auto\",\"replicas\""),
         )?;
         cluster.wait_running("other-0")?;
         let enabled = cluster.ctl(&["ingress", "enable", "--timeout", "90s"])?;
         ensure!(enabled.contains(ADDRESS), "{enabled}");
 
-        cluster.ctl(&["ingress", "enable", "--floating-ip=none", "--http-port=8080", "--https-port=8443"])?;
+        cluster.ctl(&[
+            "ingress",
+            "enable",
+            "--floating-ip=none",
+            "--http-port=8080",
+            "--https-port=8443",
+        ])?;
         cluster.ctl(&["ingress", "enable", "--floating-ip=none", "--email=ops@example.com"])?;
         let to = format!("::{}:", cluster.member(&node)?.underlay());
         let request = [
@@ -372,7 +433,10 @@ fn campaign_session_affinity_keeps_a_client_on_one_task() -> Result<()> {
         cluster.wait_for_host("sticky.test")?;
 
         let answers = curl(cluster, &["http://sticky.test/[1-30]"])?;
-        ensure!((0..3).any(|slot| answers.matches(&format!("sticky-{slot}")).count() == 30), "{answers}");
+        ensure!(
+            (0..3).any(|slot| answers.matches(&format!("sticky-{slot}")).count() == 30),
+            "{answers}"
+        );
         Ok(())
     })
 }

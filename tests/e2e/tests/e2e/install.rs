@@ -1,13 +1,16 @@
-//! Machines become a cluster over real ssh, and the runbooks work on them. The scenarios are in `../../install`.
+//! Machines become a cluster over real ssh, and the runbooks work on them. The scenarios are in
+//! `../../install`.
+
+use std::process::Command;
 
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{built_binaries_dir, repository};
-use std::process::Command;
 
 fn run(scenario: &str) -> Result<()> {
     let dir = repository().join("tests/e2e/install");
     let mut machines = Command::new(dir.join("machines.sh"));
-    let status = machines.arg(built_binaries_dir()?).arg(dir.join("scenarios.sh")).arg(scenario).status()?;
+    let status =
+        machines.arg(built_binaries_dir()?).arg(dir.join("scenarios.sh")).arg(scenario).status()?;
     ensure!(status.success(), "the scenario {scenario} failed");
     Ok(())
 }

@@ -1,28 +1,30 @@
-//! Detection of silent data loss: the volume write audit, `verify: contents`, and long migration campaigns
-//! under write load.
+//! Detection of silent data loss: the volume write audit, `verify: contents`, and long migration
+//! campaigns under write load.
 //!
-//! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides the number of migrations per
-//! campaign.
+//! The campaigns are ignored by default. `DRAY_CAMPAIGN_MIGRATIONS` overrides the number of
+//! migrations per campaign.
 
 mod copies;
 
-use crate::TWO_NODES;
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_criu};
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
 use serde_json::json;
-use std::fs;
-use std::os::unix::fs::FileExt;
-use std::process::Command;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const TASK: &str = "subject-0";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Script that keeps writing to private memory, shared memory and its volume, and verifies the volume.
-/// `/tmp/still` never changes.
+/// Script that keeps writing to private memory, shared memory and its volume, and verifies the
+/// volume. `/tmp/still` never changes.
 const WRITER_SCRIPT: &str = "
 import itertools, mmap, os, time
 open('/tmp/still', 'wb').write(b's' * (3 << 20))
@@ -61,8 +63,9 @@ fn data_loss_is_detected() -> Result<()> {
         })?;
         ensure!(untraced.phase == "cleaned", "{untraced:?}");
         wait::until("a VolumeTrackingGap event", WAIT_TIMEOUT, || {
-            let is_gap =
-                |reason: &str, object: &str| reason == "VolumeTrackingGap" && object.ends_with(&source);
+            let is_gap = |reason: &str, object: &str| {
+                reason == "VolumeTrackingGap" && object.ends_with(&source)
+            };
             Ok(cluster.events()?.into_iter().find(|event| is_gap(&event.reason, &event.object)))
         })?;
         wait_for_self_checks(cluster, 1)?;
@@ -106,8 +109,8 @@ fn verification_leaves_holes_unallocated() -> Result<()> {
     })
 }
 
-/// Script that sets a timer slack, which CRIU loses, and opens a connection, which every checkpoint restore
-/// closes. The closed connection must not count as a difference.
+/// Script that sets a timer slack, which CRIU loses, and opens a connection, which every checkpoint
+/// restore closes. The closed connection must not count as a difference.
 const TIMER_SLACK_SCRIPT: &str = "
 import ctypes, socket, time
 ctypes.CDLL(None).prctl(29, 1234)
@@ -122,7 +125,8 @@ fn restored_checkpoint_is_verified() -> Result<()> {
         start(cluster, TIMER_SLACK_SCRIPT, json!({}))?;
         let node = cluster.wait_running(TASK)?.node;
         cluster.ctl(&["checkpoint", "create", TASK, "--name", "saved"])?;
-        // The failpoint keeps the first attempt from restoring the timer slack. The second attempt succeeds.
+        // The failpoint keeps the first attempt from restoring the timer slack. The second attempt
+        // succeeds.
         let _loss = cluster.failpoint(&node, FaultPoint::TargetCarrying, FaultAction::Fail)?;
         cluster.ctl(&["checkpoint", "restore", "--no-wait", "saved"])?;
         wait::until("the restore", WAIT_TIMEOUT, || {
@@ -160,9 +164,14 @@ fn campaign_sqlite_with_contents_verified() -> Result<()> {
     campaign("sqlite-v", include_str!("sqlite_writers.py"), (4, 100), "contents")
 }
 
-/// Migrates a Python script back and forth. Every migration must succeed, and all its writers' self-checks
-/// must pass.
-fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), verify: &str) -> Result<()> {
+/// Migrates a Python script back and forth. Every migration must succeed, and all its writers'
+/// self-checks must pass.
+fn campaign(
+    name: &str,
+    program: &str,
+    (writers, migrations): (u32, usize),
+    verify: &str,
+) -> Result<()> {
     let migrations = dray_e2e::migration_count(migrations)?;
     with_cluster(name, TWO_NODES, |cluster| {
         start(cluster, program, json!({ "verify": verify, "allowFileRenumbering": true }))?;
@@ -171,12 +180,17 @@ fn campaign(name: &str, program: &str, (writers, migrations): (u32, usize), veri
             let migrated = cluster
                 .migrate_and_wait(TASK, &source_and_target(cluster)?.1)
                 .and_then(|done| checked_log(cluster).map(|_| done));
-            freezes_ms.push(migrated.with_context(|| format!("migration {number}"))?.freeze_us / 1000);
+            freezes_ms
+                .push(migrated.with_context(|| format!("migration {number}"))?.freeze_us / 1000);
         }
         freezes_ms.sort_unstable();
-        let gaps = cluster.events()?.iter().filter(|event| event.reason == "VolumeTrackingGap").count();
+        let gaps =
+            cluster.events()?.iter().filter(|event| event.reason == "VolumeTrackingGap").count();
         let median = freezes_ms.get(migrations / 2).context("no migrations")?;
-        println!("{name}: {migrations} migrations, median freeze {median} ms, {gaps} tracking gap events");
+        println!(
+            "{name}: {migrations} migrations, median freeze {median} ms, {gaps} tracking gap \
+             events"
+        );
         wait_for_self_checks(cluster, writers)
     })
 }
@@ -197,8 +211,7 @@ fn start_with(
         "name": "main", "image": "python:3.11", "command": ["python3", "-u", "-c", program],
         "volumes": volumes,
     });
-    let template =
-        json!({ "terminationGracePeriod": "0s", "restart": { "mode": "never" }, "containers": [container] });
+    let template = json!({ "terminationGracePeriod": "0s", "restart": { "mode": "never" }, "containers": [container] });
     let spec = json!({ "template": template, "migration": migration });
     let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": "subject" }, "spec": spec });
     cluster.import("python")?;
@@ -210,7 +223,8 @@ fn start_with(
 /// Returns the task's node and the other node.
 fn source_and_target(cluster: &Cluster) -> Result<(String, String)> {
     let source = cluster.wait_running(TASK)?.node;
-    let target = cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
+    let target =
+        cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
     Ok((source, target))
 }
 
@@ -253,11 +267,16 @@ fn check_rolled_back(cluster: &Cluster, migration: &Migration, difference: &str)
         migration.failure.contains(&format!("content verification failed: {difference}")),
         "{migration:?}"
     );
-    ensure!(cluster.wait_running(TASK)?.node == migration.source, "{} wasn't rolled back", migration.name);
+    ensure!(
+        cluster.wait_running(TASK)?.node == migration.source,
+        "{} wasn't rolled back",
+        migration.name
+    );
     wait_for_self_checks(cluster, 1)
 }
 
-/// Zeroes one block of a file that the target has already received, and that the source won't send again.
+/// Zeroes one block of a file that the target has already received, and that the source won't send
+/// again.
 fn zero_file_block(cluster: &Cluster, target: &str) -> Result<()> {
     let file = wait::until("the file on the target", WAIT_TIMEOUT, || {
         let containers = fs::read_dir(format!(
@@ -266,7 +285,8 @@ fn zero_file_block(cluster: &Cluster, target: &str) -> Result<()> {
             cluster.data_dir(target)?.display()
         ))?
         .flatten();
-        let mut files = containers.map(|container| container.path().join("writable/files/upper/tmp/still"));
+        let mut files =
+            containers.map(|container| container.path().join("writable/files/upper/tmp/still"));
         Ok(files.find(|file| fs::read(file).is_ok_and(|content| content.last() == Some(&b's'))))
     })?;
     Ok(fs::File::options().write(true).open(file)?.write_all_at(&[0; 4096], 2 << 20)?)
@@ -282,6 +302,10 @@ fn stop_tracing(cluster: &Cluster, node: &str) -> Result<()> {
         .args(["-m", "sh", "-c", SCRIPT, "sh"])
         .arg(cluster.data_dir(node)?)
         .output()?;
-    ensure!(output.status.success(), "failed to stop tracing: {}", String::from_utf8_lossy(&output.stderr));
+    ensure!(
+        output.status.success(),
+        "failed to stop tracing: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(())
 }

@@ -1,11 +1,14 @@
-//! Invalid input is rejected with an error that locates the problem, and leaves the cluster unchanged.
+//! Invalid input is rejected with an error that locates the problem, and leaves the cluster
+//! unchanged.
 
-use crate::THREE_NODES;
+use std::io::Write;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_image::Digest;
-use std::io::Write;
+
+use crate::THREE_NODES;
 
 #[test]
 fn invalid_input_is_rejected_without_side_effects() -> Result<()> {
@@ -26,12 +29,17 @@ fn invalid_input_is_rejected_without_side_effects() -> Result<()> {
             unknown.as_bytes(),
             &["stdin:11", "image", "missing:1"],
         )?;
-        ensure!(state(cluster)? == before, "the cluster state changed from {before} to {}", state(cluster)?);
+        ensure!(
+            state(cluster)? == before,
+            "the cluster state changed from {before} to {}",
+            state(cluster)?
+        );
         Ok(())
     })
 }
 
-/// Lists workloads, tasks, images and migrations by name only, so that the result is stable over time.
+/// Lists workloads, tasks, images and migrations by name only, so that the result is stable over
+/// time.
 fn state(cluster: &Cluster) -> Result<String> {
     let of = |kind| cluster.ctl(&["get", kind, "-o", "name"]);
     Ok([of("workloads")?, of("tasks")?, of("images")?, of("migrations")?].concat())
@@ -47,7 +55,10 @@ fn check_invalid_manifests(cluster: &Cluster) -> Result<()> {
     let twice = format!("{good}---\n{good}");
     let table = [
         (edit("replicas:", "replica:")?, &["stdin:6", "replica", "did you mean \"replicas\""][..]),
-        (edit("  type: service", "  type: service\n  colour: red")?, &["stdin:6", "colour", "unknown field"]),
+        (
+            edit("  type: service", "  type: service\n  colour: red")?,
+            &["stdin:6", "colour", "unknown field"],
+        ),
         (edit("replicas: 1", "replicas: three")?, &["stdin:6", "spec.replicas", "integer"]),
         (edit("replicas: 1", "replicas: -1")?, &["stdin:6", "spec.replicas"]),
         (edit("replicas: 1", "replicas: 4000000")?, &["stdin:6", "spec.replicas", "10000"]),
@@ -57,9 +68,18 @@ fn check_invalid_manifests(cluster: &Cluster) -> Result<()> {
         (edit("memory: 8Mi", "memory: 900Pi")?, &["requests.memory"]),
         (edit("cpu: 10m", "cpu: 0")?, &["requests.cpu", "out of range"]),
         (edit("cpu: 10m", "cpu: lots")?, &["requests.cpu", "lots"]),
-        (edit("memory: 8Mi", "memory: 100Mi")?, &["requests.memory", "must not exceed limits.memory"]),
-        (edit("cpu: 10m", "cpu: 900")?, &["containers[0].resources", "doesn't fit on any node", "cpu"]),
-        (edit("        image: busybox:1\n", "")?, &["containers[0].image", "missing required field"]),
+        (
+            edit("memory: 8Mi", "memory: 100Mi")?,
+            &["requests.memory", "must not exceed limits.memory"],
+        ),
+        (
+            edit("cpu: 10m", "cpu: 900")?,
+            &["containers[0].resources", "doesn't fit on any node", "cpu"],
+        ),
+        (
+            edit("        image: busybox:1\n", "")?,
+            &["containers[0].image", "missing required field"],
+        ),
         (edit("busybox:1", "Not An Image")?, &["image", "Not An Image"]),
         (
             edit("terminationGracePeriod: 1s", "terminationGracePeriod: soon")?,
@@ -116,10 +136,26 @@ fn check_unknown_names(cluster: &Cluster) -> Result<()> {
 
 fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
     let here = cluster.task("good-0")?.node;
-    let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != here).collect();
-    check_rejected(cluster, &["migrate", "--no-wait", "none-0", "--to", &others[0]], b"", &["none-0"])?;
-    check_rejected(cluster, &["migrate", "--no-wait", "good-0", "--to", "node-9"], b"", &["node-9"])?;
-    check_rejected(cluster, &["migrate", "--no-wait", "good-0", "--to", &here], b"", &["good-0", &here])?;
+    let others: Vec<String> =
+        cluster.node_names().into_iter().filter(|node| *node != here).collect();
+    check_rejected(
+        cluster,
+        &["migrate", "--no-wait", "none-0", "--to", &others[0]],
+        b"",
+        &["none-0"],
+    )?;
+    check_rejected(
+        cluster,
+        &["migrate", "--no-wait", "good-0", "--to", "node-9"],
+        b"",
+        &["node-9"],
+    )?;
+    check_rejected(
+        cluster,
+        &["migrate", "--no-wait", "good-0", "--to", &here],
+        b"",
+        &["good-0", &here],
+    )?;
     cluster.ctl(&["cordon", &others[0]])?;
     check_rejected(
         cluster,
@@ -130,7 +166,8 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["uncordon", &others[0]])?;
     cluster.kill(&others[1])?;
     dray_e2e::wait::until_ok("the node to be lost", std::time::Duration::from_secs(60), || {
-        let lost = cluster.nodes()?.iter().any(|node| node.name == others[1] && node.liveness == "lost");
+        let lost =
+            cluster.nodes()?.iter().any(|node| node.name == others[1] && node.liveness == "lost");
         ensure!(lost, "the node isn't lost yet");
         Ok(())
     })?;
@@ -141,7 +178,9 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
         &[&others[1], "lost"],
     )?;
     cluster.up()?;
-    cluster.apply(&shell("ended", 1, "exit 1").replace("backoff: 200ms", "mode: never, backoff: 200ms"))?;
+    cluster.apply(
+        &shell("ended", 1, "exit 1").replace("backoff: 200ms", "mode: never, backoff: 200ms"),
+    )?;
     dray_e2e::wait::until_ok("the task to exit", std::time::Duration::from_secs(30), || {
         let task = cluster.task("ended-0")?;
         ensure!(matches!(task.phase.as_str(), "exited" | "failed"), "{task:?}");
@@ -149,7 +188,12 @@ fn check_invalid_migrations(cluster: &Cluster) -> Result<()> {
     })?;
     let node = cluster.task("ended-0")?.node;
     let target = cluster.node_names().into_iter().find(|name| *name != node).context("nodes")?;
-    check_rejected(cluster, &["migrate", "--no-wait", "ended-0", "--to", &target], b"", &["ended-0"])?;
+    check_rejected(
+        cluster,
+        &["migrate", "--no-wait", "ended-0", "--to", &target],
+        b"",
+        &["ended-0"],
+    )?;
     cluster.ctl(&["delete", "workload", "ended", "--wait", "--timeout", "30s"]).map(drop)
 }
 
@@ -175,22 +219,25 @@ fn check_invalid_images(cluster: &Cluster) -> Result<()> {
     for (name, archive, entry) in malicious_archives()? {
         import(name, &archive, &[name, entry])?;
     }
-    ensure!(!std::path::Path::new("/dray-e2e-escape").exists(), "an archive wrote outside of the store");
+    ensure!(
+        !std::path::Path::new("/dray-e2e-escape").exists(),
+        "an archive wrote outside of the store"
+    );
     Ok(())
 }
 
 /// Returns the archive with one bit flipped in its largest file, a layer.
 fn corrupted(good: &[u8]) -> Vec<u8> {
-    // Blobs are sorted by digest, but one layer makes up nearly the whole archive, so the middle is inside
-    // it.
+    // Blobs are sorted by digest, but one layer makes up nearly the whole archive, so the middle is
+    // inside it.
     let mut bytes = good.to_vec();
     bytes[good.len() / 2] ^= 1;
     bytes
 }
 
-/// Returns Docker archives that try to escape the layer directory, each with its file name and offending
-/// entry: one by `..` in a path, one by a hard link through a symlink. (Symlinks alone always resolve within
-/// the layer.)
+/// Returns Docker archives that try to escape the layer directory, each with its file name and
+/// offending entry: one by `..` in a path, one by a hard link through a symlink. (Symlinks alone
+/// always resolve within the layer.)
 fn malicious_archives() -> Result<Vec<(&'static str, Vec<u8>, &'static str)>> {
     let climbing = tar_entry("../../../../dray-e2e-escape", b'0', "", b"out")?;
     let mut through = tar_entry("link", b'2', "../../../../../etc", b"")?;
@@ -219,7 +266,8 @@ fn docker_archive(mut layer: Vec<u8>) -> Result<Vec<u8>> {
 /// Builds one tar entry: the header and the padded content.
 fn tar_entry(name: &str, kind: u8, link: &str, content: &[u8]) -> Result<Vec<u8>> {
     let mut header = [0_u8; 512];
-    let mut put = |at: usize, text: &str| header[at..at + text.len()].copy_from_slice(text.as_bytes());
+    let mut put =
+        |at: usize, text: &str| header[at..at + text.len()].copy_from_slice(text.as_bytes());
     put(0, name);
     put(100, "0000644\0");
     put(108, "0000000\0");
@@ -239,7 +287,12 @@ fn tar_entry(name: &str, kind: u8, link: &str, content: &[u8]) -> Result<Vec<u8>
 }
 
 /// Checks that the command fails with an error that contains every string in `words`.
-fn check_rejected(cluster: &Cluster, arguments: &[&str], input: &[u8], expected: &[&str]) -> Result<()> {
+fn check_rejected(
+    cluster: &Cluster,
+    arguments: &[&str],
+    input: &[u8],
+    expected: &[&str],
+) -> Result<()> {
     let shown = || String::from_utf8_lossy(input).chars().take(800).collect::<String>();
     let stderr = cluster.ctl_refused(arguments, input).with_context(shown)?;
     for word in expected {

@@ -1,13 +1,15 @@
 //! Block I/O limits of volumes.
 
-use crate::TWO_NODES;
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::wait;
 use rustix::fs::{major, minor};
-use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const MANIFEST: &str = "
 apiVersion: dray/v1
@@ -40,15 +42,19 @@ fn wait_for_io_limits(cluster: &Cluster, limits: &[&str]) -> Result<()> {
     ];
     wait::until_ok("the I/O limits to be applied", Duration::from_secs(60), || {
         let files = cluster.cgroup_files(TASK, "blkio", &FILES)?;
-        let pid = cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
+        let pid =
+            cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
         for volume in ["a", "b"] {
             let device = std::fs::metadata(format!("/proc/{pid}/root/{volume}"))?.dev();
             let device = format!("{}:{} ", major(device), minor(device));
             // A line is `7:3 1048576` in cgroup v1, and `7:3 rbps=max wbps=1048576 ...` in v2.
-            let lines =
-                files.iter().flat_map(|file| file.lines()).filter_map(|line| line.strip_prefix(&device));
-            let found =
-                lines.flat_map(|line| line.split([' ', '='])).filter(|word| word.parse::<u64>().is_ok());
+            let lines = files
+                .iter()
+                .flat_map(|file| file.lines())
+                .filter_map(|line| line.strip_prefix(&device));
+            let found = lines
+                .flat_map(|line| line.split([' ', '=']))
+                .filter(|word| word.parse::<u64>().is_ok());
             ensure!(
                 found.eq(limits.iter().copied()),
                 "wrong limits for volume {volume} on device {device}: {files:?}"
@@ -64,8 +70,11 @@ fn io_limits_are_restored_after_every_freeze() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(MANIFEST)?;
         let source = cluster.wait_running(TASK)?.node;
-        let target =
-            cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
+        let target = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| *node != source)
+            .context("no second node")?;
         wait_for_io_limits(cluster, LIMITS)?;
 
         let failure = cluster.failpoint(&source, FaultPoint::SourceFrozen, FaultAction::Fail)?;

@@ -1,11 +1,13 @@
 //! Jobs (node loss, migration), cron jobs, `clusterctl run`, and daemon workloads.
 
-use crate::{THREE_NODES, TWO_NODES};
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::{THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time until a dead node is marked lost and its tasks run on another node.
@@ -13,7 +15,8 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the manifest of a job that runs `script` in `completions` parallel tasks.
 fn job(name: &str, completions: u32, script: &str) -> String {
-    let work = format!("type: job\n  job: {{ completions: {completions}, parallelism: {completions} }}");
+    let work =
+        format!("type: job\n  job: {{ completions: {completions}, parallelism: {completions} }}");
     shell(name, 1, script).replace("type: service", &work)
 }
 
@@ -22,7 +25,8 @@ fn progress(cluster: &Cluster) -> Result<Vec<(String, u64, u32)>> {
     Ok(cluster.tasks()?.into_iter().map(|task| (task.phase, task.epoch, task.restarts)).collect())
 }
 
-/// Deletes a workload, because the audit after each test requires all remaining tasks to be running.
+/// Deletes a workload, because the audit after each test requires all remaining tasks to be
+/// running.
 fn delete(cluster: &Cluster, name: &str) -> Result<()> {
     cluster.ctl(&["delete", "workload", name, "--volumes", "--wait", "--timeout", "30s"]).map(drop)
 }
@@ -52,7 +56,10 @@ fn node_loss_does_not_rerun_succeeded_tasks() -> Result<()> {
         })?;
         let tasks = progress(cluster)?;
         ensure!(tasks[0] == ("exited".into(), 1, 0), "the first task was run again: {tasks:?}");
-        ensure!(tasks[1] == ("exited".into(), 2, 1), "the second task should have restarted once: {tasks:?}");
+        ensure!(
+            tasks[1] == ("exited".into(), 2, 1),
+            "the second task should have restarted once: {tasks:?}"
+        );
         let events = cluster.ctl(&["describe", "task", "sums-1"])?;
         ensure!(events.contains("Rescheduled") && events.contains("is lost"), "{events}");
         cluster.up()?;
@@ -68,7 +75,11 @@ fn migrated_job_keeps_its_progress() -> Result<()> {
         let count = "n=0; while [ $n -lt 60 ]; do n=$((n+1)); echo $n; sleep 0.1; done";
         cluster.apply(&job("count", 1, count))?;
         let home = cluster.wait_running("count-0")?.node;
-        let target = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+        let target = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| *node != home)
+            .context("no second node")?;
         cluster.migrate_and_wait("count-0", &target)?;
         cluster.ctl(&["rollout", "status", "count", "--timeout", "30s"])?;
         let printed = cluster.ctl(&["logs", "count-0"])?;
@@ -86,7 +97,8 @@ fn cron_runs_share_a_volume() -> Result<()> {
     with_cluster("schedule", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        image:";
-        let script = "echo run >> /data/runs; [ $(wc -l < /data/runs) -lt 3 ] || { echo enough; exit 7; }";
+        let script =
+            "echo run >> /data/runs; [ $(wc -l < /data/runs) -lt 3 ] || { echo enough; exit 7; }";
         let manifest = job("tick", 1, script)
             .replace("type: job", "type: cron\n  cron: { schedule: \"* * * * * *\" }")
             .replace("image:", volumes)
@@ -135,12 +147,18 @@ fn daemon_runs_on_every_node() -> Result<()> {
         cluster.import("busybox")?;
         let script = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
         let manifest = shell("watch", 1, script).replace("type: service", "type: daemon");
-        cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "30s"], manifest.as_bytes())?;
+        cluster.ctl_with_stdin(
+            &["apply", "-f", "-", "--wait", "--timeout", "30s"],
+            manifest.as_bytes(),
+        )?;
         let mut nodes: Vec<String> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
         nodes.sort();
         ensure!(nodes == cluster.node_names(), "{nodes:?}");
         let drained = cluster.ctl(&["drain", "node-1", "--timeout", "10s"])?;
-        ensure!(drained.contains("no tasks to migrate") && drained.contains("drained"), "{drained}");
+        ensure!(
+            drained.contains("no tasks to migrate") && drained.contains("drained"),
+            "{drained}"
+        );
         ensure!(cluster.tasks()?.len() == 3, "the drain stopped the daemon's task");
         Ok(())
     })

@@ -1,12 +1,14 @@
-//! The basic workload lifecycle (apply, exec, logs, scale, update, delete), and restarts of containers that
-//! exit.
+//! The basic workload lifecycle (apply, exec, logs, scale, update, delete), and restarts of
+//! containers that exit.
 
-use crate::{THREE_NODES, TWO_NODES};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::{THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -17,7 +19,8 @@ fn workload_from_apply_to_delete() -> Result<()> {
         let manifest = shell("counter", 1, COUNTER_SCRIPT);
         cluster.apply(&manifest)?;
         cluster.wait_running("counter-0")?;
-        let again = cluster.ctl_with_stdin(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes())?;
+        let again =
+            cluster.ctl_with_stdin(&["apply", "--no-wait", "-f", "-"], manifest.as_bytes())?;
         ensure!(again.contains("unchanged"), "the second apply should change nothing: {again:?}");
         check_exec(cluster)?;
         check_scale(cluster)?;
@@ -50,11 +53,30 @@ fn check_exec(cluster: &Cluster) -> Result<()> {
 }
 
 fn check_scale(cluster: &Cluster) -> Result<()> {
-    cluster.ctl(&["scale", "workload", "counter", "--replicas", "5", "--wait", "--timeout", "30s"])?;
+    cluster.ctl(&[
+        "scale",
+        "workload",
+        "counter",
+        "--replicas",
+        "5",
+        "--wait",
+        "--timeout",
+        "30s",
+    ])?;
     cluster.audit().context("five replicas")?;
-    let nodes: std::collections::BTreeSet<_> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
+    let nodes: std::collections::BTreeSet<_> =
+        cluster.tasks()?.into_iter().map(|task| task.node).collect();
     ensure!(nodes.len() == 3, "five replicas on {nodes:?}");
-    cluster.ctl(&["scale", "workload", "counter", "--replicas", "2", "--wait", "--timeout", "30s"])?;
+    cluster.ctl(&[
+        "scale",
+        "workload",
+        "counter",
+        "--replicas",
+        "2",
+        "--wait",
+        "--timeout",
+        "30s",
+    ])?;
     cluster.audit().context("two replicas")?;
     ensure!(cluster.tasks()?.len() == 2, "{:?}", cluster.tasks()?);
     Ok(())
@@ -105,7 +127,9 @@ fn short_lived_containers_restart_and_can_be_deleted() -> Result<()> {
     with_cluster("brief", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let brief = shell("brief", 6, "exit 1");
-        cluster.apply(&brief.replace("backoff: 200ms, backoffMax: 2s", "backoff: 10ms, backoffMax: 10ms"))?;
+        cluster.apply(
+            &brief.replace("backoff: 200ms, backoffMax: 2s", "backoff: 10ms, backoffMax: 10ms"),
+        )?;
         wait::until_ok("every task to restart ten times", WAIT_TIMEOUT, || {
             for task in cluster.tasks()? {
                 ensure!(task.restarts >= 10, "{task:?}");

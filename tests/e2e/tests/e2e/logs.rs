@@ -1,12 +1,6 @@
-//! A task's log has every line exactly once and in order across migrations, and so does the output of
-//! `logs -f`.
+//! A task's log has every line exactly once and in order across migrations, and so does the output
+//! of `logs -f`.
 
-use crate::{THREE_NODES, TWO_NODES};
-use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
-use dray_e2e::cluster::{Cluster, with_cluster};
-use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
-use dray_e2e::wait;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::sync::Arc;
@@ -14,9 +8,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use anyhow::{Context, Result, anyhow, ensure};
+use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
+use dray_e2e::wait;
+
+use crate::{THREE_NODES, TWO_NODES};
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Script that prints thousands of numbered lines per second. Its last line is almost always unterminated.
+/// Script that prints thousands of numbered lines per second. Its last line is almost always
+/// unterminated.
 const FAST_LOGGER_SCRIPT: &str = "trap 'exit 1' TERM; n=0; while true; do i=0; \
     while [ $i -lt 50 ]; do i=$((i+1)); n=$((n+1)); echo line $n; done; \
     n=$((n+1)); echo -n 'line '; sleep 0.01; echo $n; done";
@@ -51,7 +54,8 @@ struct LogFollower {
 
 impl LogFollower {
     fn start(cluster: &Cluster) -> Result<LogFollower> {
-        let mut child = cluster.command(&["logs", "-f", "fast-0"])?.stderr(Stdio::null()).spawn()?;
+        let mut child =
+            cluster.command(&["logs", "-f", "fast-0"])?.stderr(Stdio::null()).spawn()?;
         let stdout = child.stdout.take().context("stdout isn't piped")?;
         let seen = Arc::new(AtomicU64::new(0));
         let last = seen.clone();
@@ -90,7 +94,8 @@ fn migrations_keep_every_line_exactly_once() -> Result<()> {
         let home = cluster.wait_running("fast-0")?.node;
         let following = LogFollower::start(cluster)?;
         wait_for_more_lines(cluster)?;
-        let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
+        let others: Vec<String> =
+            cluster.node_names().into_iter().filter(|node| *node != home).collect();
         for target in &others {
             cluster.migrate_and_wait("fast-0", target)?;
             wait_for_more_lines(cluster).with_context(|| format!("on {target}"))?;
@@ -107,23 +112,31 @@ fn migrations_keep_every_line_exactly_once() -> Result<()> {
     })
 }
 
-/// Checks that a stop-and-copy migration, which pre-copies nothing else, sends the log before the freeze.
+/// Checks that a stop-and-copy migration, which pre-copies nothing else, sends the log before the
+/// freeze.
 fn check_stopcopy_sends_log_early(cluster: &Cluster, target: &str) -> Result<()> {
     let printed = cluster.ctl(&["logs", "fast-0"])?.len() as u64;
     cluster.ctl(&["migrate", "fast-0", "--to", target, "--mode", "stopcopy", "--wait"])?;
     let migration = cluster.migrations()?.pop().context("no migration found")?;
     // Allow for compression of the log.
-    ensure!(migration.bytes - migration.frozen_bytes > printed / 4, "{printed} bytes of text: {migration:?}");
+    ensure!(
+        migration.bytes - migration.frozen_bytes > printed / 4,
+        "{printed} bytes of text: {migration:?}"
+    );
     Ok(())
 }
 
 /// Checks that `--tail` and `--timestamps` work on lines that were logged on different nodes.
 fn check_tail(cluster: &Cluster) -> Result<()> {
     let tail = cluster.ctl(&["logs", "fast-0", "--tail", "2000", "--timestamps"])?;
-    let lines: Vec<_> =
-        tail.lines().map(|line| line.split_once(" line ")).collect::<Option<_>>().context(tail.clone())?;
+    let lines: Vec<_> = tail
+        .lines()
+        .map(|line| line.split_once(" line "))
+        .collect::<Option<_>>()
+        .context(tail.clone())?;
     ensure!(lines.len() == 2000, "{} lines", lines.len());
-    let numbers: Vec<u64> = lines.iter().map(|(_, number)| number.parse()).collect::<Result<_, _>>()?;
+    let numbers: Vec<u64> =
+        lines.iter().map(|(_, number)| number.parse()).collect::<Result<_, _>>()?;
     ensure!(numbers.windows(2).all(|pair| pair[1] == pair[0] + 1), "{numbers:?}");
     // The timestamps are sorted because all nodes of a local cluster share one clock.
     ensure!(lines.is_sorted_by_key(|(time, _)| *time), "{tail}");
@@ -152,14 +165,18 @@ fn check_previous_log(cluster: &Cluster, target: &str) -> Result<()> {
     wait_for_more_lines(cluster).map(drop)
 }
 
-/// A shell's stdout is a file for a moment whenever it runs `echo >file`, so PID 1's descriptors don't identify
-/// the log's pipes.
+/// A shell's stdout is a file for a moment whenever it runs `echo >file`, so PID 1's descriptors
+/// don't identify the log's pipes.
 #[test]
 fn output_survives_migration_while_init_is_redirected() -> Result<()> {
     with_cluster("logs-redirect", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let writer = "until [ -e /go ]; do sleep 0.1; done; echo out; echo err >&2; sleep 999";
-        cluster.apply(&shell("away", 1, &format!("({writer}) & exec 2>&1 >/dev/null; : >/ready; wait")))?;
+        cluster.apply(&shell(
+            "away",
+            1,
+            &format!("({writer}) & exec 2>&1 >/dev/null; : >/ready; wait"),
+        ))?;
         let source = cluster.wait_running("away-0")?.node;
         let exec = |command, path| cluster.ctl(&["exec", "away-0", "--", command, path]).map(drop);
         wait::until_ok("the redirection", WAIT_TIMEOUT, || exec("rm", "/ready"))?;
@@ -179,7 +196,9 @@ fn follow_stops_when_task_exits() -> Result<()> {
         cluster.import("busybox")?;
         let brief = shell("brief", 1, "echo one; sleep 1; echo two");
         cluster.apply(&brief.replace("restart: {", "restart: { mode: never,"))?;
-        wait::until("the task's log", WAIT_TIMEOUT, || cluster.ctl(&["logs", "brief-0"]).map(Some))?;
+        wait::until("the task's log", WAIT_TIMEOUT, || {
+            cluster.ctl(&["logs", "brief-0"]).map(Some)
+        })?;
         let followed = cluster.ctl(&["logs", "-f", "brief-0"])?;
         ensure!(followed == "one\ntwo\n", "{followed:?}");
         cluster.ctl(&["delete", "workload", "brief", "--wait", "--timeout", "30s"]).map(drop)

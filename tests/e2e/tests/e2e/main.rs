@@ -1,6 +1,6 @@
-//! End-to-end tests with the real binaries, kernel, CRIU and Redis. Each test has its own cluster, and a few
-//! run in parallel. Each test finishes with an audit (every task runs exactly once, and nothing else runs)
-//! and a check for resources leaked on the host.
+//! End-to-end tests with the real binaries, kernel, CRIU and Redis. Each test has its own cluster,
+//! and a few run in parallel. Each test finishes with an audit (every task runs exactly once, and
+//! nothing else runs) and a check for resources leaked on the host.
 
 mod api;
 mod backup_schedules;
@@ -70,6 +70,6 @@ use dray_e2e::cluster::ClusterSize;
 const TWO_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 /// The cluster size of tests that need a third node, usually for a client.
 const THREE_NODES: ClusterSize = ClusterSize { schedulers: 1, nodes: 3 };
-/// The cluster size of tests in which a scheduler fails, and of all recovery tests, where agents and nodes
-/// fail while three schedulers run.
+/// The cluster size of tests in which a scheduler fails, and of all recovery tests, where agents
+/// and nodes fail while three schedulers run.
 const QUORUM: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };

@@ -1,22 +1,27 @@
-//! Rolling reboots and upgrades, and drains with a deadline. The reboots of local nodes are simulated.
+//! Rolling reboots and upgrades, and drains with a deadline. The reboots of local nodes are
+//! simulated.
 
-use crate::{QUORUM, TWO_NODES};
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::promise::{self, Load};
 use dray_e2e::{short_or_full, wait};
-use std::time::Duration;
+
+use crate::{QUORUM, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns a workload whose task has `mebibytes` of memory, and logs one line when it starts.
 fn workload(name: &str, mebibytes: u32, fields: &str) -> String {
     let script = format!(
-        "import os, time; held = os.urandom({mebibytes} << 20); print('started', flush=True); time.sleep(3600)"
+        "import os, time; held = os.urandom({mebibytes} << 20); print('started', flush=True); \
+         time.sleep(3600)"
     );
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, update: {{minReady: 0s}}, template: \
-         {{terminationGracePeriod: 0s, containers: [{{image: 'python:3.11', command: [/usr/bin/python3, -c, \"{script}\"]}}]}}}}}}"
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{{fields}, \
+         update: {{minReady: 0s}}, template: {{terminationGracePeriod: 0s, containers: [{{image: \
+         'python:3.11', command: [/usr/bin/python3, -c, \"{script}\"]}}]}}}}}}"
     )
 }
 
@@ -48,7 +53,10 @@ fn every_node_reboots_and_no_client_notices() -> Result<()> {
             cluster.kill(&leader)?;
             cluster.ctl(&["local", "start", &leader])?;
             cluster.ctl(&["cluster", "maintenance", "follow", "--timeout", "5m"])?;
-            ensure!(boot_ids(cluster)?.iter().all(|id| !before.contains(id)), "a node hasn't rebooted");
+            ensure!(
+                boot_ids(cluster)?.iter().all(|id| !before.contains(id)),
+                "a node hasn't rebooted"
+            );
             ensure!(cluster.nodes()?.iter().all(|node| !node.cordoned), "a node is still cordoned");
             Ok(())
         };
@@ -67,13 +75,20 @@ fn maintenance_stops_at_a_failure_and_resumes() -> Result<()> {
         cluster.apply(&workload("stuck", 0, "migration: {mode: never}"))?;
         let refusal = cluster.ctl_output(&["cluster", "reboot"], b"")?;
         let plan = String::from_utf8_lossy(&refusal.stdout);
-        ensure!(!refusal.status.success() && plan.contains("Blocked: stuck-0 can't leave"), "{refusal:?}");
+        ensure!(
+            !refusal.status.success() && plan.contains("Blocked: stuck-0 can't leave"),
+            "{refusal:?}"
+        );
         cluster.apply(&workload("stuck", 0, "migration: {mode: never, fallback: restart}"))?;
         let dir = cluster.dir().display();
         let before = boot_ids(cluster)?;
-        let command = format!("echo $DRAY_NODE >>{dir}/runs; printf '%9999s\\033[2J'; cat {dir}/patch");
+        let command =
+            format!("echo $DRAY_NODE >>{dir}/runs; printf '%9999s\\033[2J'; cat {dir}/patch");
         let failure = cluster.ctl_refused(&["cluster", "reboot", "--run", &command], b"")?;
-        ensure!(failure.contains("exited with code 1") && failure.contains("No such file"), "{failure}");
+        ensure!(
+            failure.contains("exited with code 1") && failure.contains("No such file"),
+            "{failure}"
+        );
         ensure!(
             failure.len() < 4000 && !failure.contains('\x1b'),
             "the node's output isn't shortened and escaped"
@@ -133,7 +148,9 @@ fn campaign_late_tasks_leave_by_checkpoint_or_restart() -> Result<()> {
         cluster.ctl(&["uncordon", "node-2"])?;
         wait::until_ok("the plan to have both fallbacks", WAIT_TIMEOUT, || {
             let plan = cluster.ctl(&["drain", "node-1", "--deadline", "30s", "--dry-run"])?;
-            let has = |start: [&str; 2]| plan.lines().any(|line| line.split_whitespace().take(2).eq(start));
+            let has = |start: [&str; 2]| {
+                plan.lines().any(|line| line.split_whitespace().take(2).eq(start))
+            };
             ensure!(has(["saved-0", "checkpoint"]) && has(["cache-0", "restart"]), "{plan}");
             Ok(())
         })?;

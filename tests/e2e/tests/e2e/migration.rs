@@ -1,7 +1,8 @@
-//! Live migration under client load, with injected failures. Whatever fails, the client sees a pause but
-//! never an error, and the counter never decreases.
+//! Live migration under client load, with injected failures. Whatever fails, the client sees a
+//! pause but never an error, and the counter never decreases.
 
-use crate::{QUORUM, THREE_NODES, TWO_NODES};
+use std::time::Duration;
+
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
@@ -9,7 +10,8 @@ use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::manifest::{COUNTER_SCRIPT, redis, redis_example, shell};
 use dray_e2e::view::{Migration, Task};
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::{QUORUM, THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,15 +31,16 @@ impl RedisFixture {
         cluster.apply(manifest)?;
         let before = cluster.wait_running("redis-0")?;
         let source = before.node.clone();
-        let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != source).collect();
+        let others: Vec<String> =
+            cluster.node_names().into_iter().filter(|node| *node != source).collect();
         let [target, client_node] =
             others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
         let client = cluster.start_counter("redis-0", &client_node)?;
         Ok(RedisFixture { source, target, client_node, before, client })
     }
 
-    /// Checks that the task runs, without a restart, on the node that the migration's final phase implies,
-    /// and that the client makes progress.
+    /// Checks that the task runs, without a restart, on the node that the migration's final phase
+    /// implies, and that the client makes progress.
     pub(crate) fn check_outcome(&self, cluster: &Cluster, migration: &Migration) -> Result<()> {
         self.client.wait_for_progress(WAIT_TIMEOUT)?;
         let task = cluster.wait_running("redis-0")?;
@@ -80,7 +83,13 @@ impl RedisFixture {
 }
 
 pub(crate) fn expect_phase(migration: &Migration, phase: &str) -> Result<()> {
-    ensure!(migration.phase == phase, "{} {}: {}", migration.name, migration.phase, migration.failure);
+    ensure!(
+        migration.phase == phase,
+        "{} {}: {}",
+        migration.name,
+        migration.phase,
+        migration.failure
+    );
     Ok(())
 }
 
@@ -132,7 +141,8 @@ fn redis_migrates_back_and_forth_under_load() -> Result<()> {
 fn leader_killed_during_migration() -> Result<()> {
     with_cluster("leader-killed", QUORUM, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "30s"))?;
-        let held = cluster.failpoint(&scene.source, FaultPoint::SourceFrozen, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.source, FaultPoint::SourceFrozen, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
         let leader = cluster.leader()?;
@@ -144,7 +154,8 @@ fn leader_killed_during_migration() -> Result<()> {
     })
 }
 
-/// Pauses a migration at `point`, kills and restarts the agent on `side`, and returns the finished migration.
+/// Pauses a migration at `point`, kills and restarts the agent on `side`, and returns the finished
+/// migration.
 fn agent_killed_at(
     cluster: &Cluster,
     scene: &RedisFixture,
@@ -169,7 +180,9 @@ fn target_agent_killed_before_restore() -> Result<()> {
         let migration = agent_killed_at(cluster, &scene, "target", FaultPoint::TargetReceived)?;
         expect_phase(&migration, "aborted")?;
         scene.check_outcome(cluster, &migration)?;
-        cluster.migrate_and_wait("redis-0", &scene.target).context("failed to retry the migration")?;
+        cluster
+            .migrate_and_wait("redis-0", &scene.target)
+            .context("failed to retry the migration")?;
         scene.finish()
     })
 }
@@ -202,7 +215,9 @@ fn source_agent_killed_while_frozen() -> Result<()> {
         let migration = agent_killed_at(cluster, &scene, "source", FaultPoint::SourceFrozen)?;
         expect_phase(&migration, "aborted")?;
         scene.check_outcome(cluster, &migration)?;
-        cluster.migrate_and_wait("redis-0", &scene.target).context("failed to retry the migration")?;
+        cluster
+            .migrate_and_wait("redis-0", &scene.target)
+            .context("failed to retry the migration")?;
         scene.finish()
     })
 }
@@ -222,7 +237,8 @@ fn source_agent_killed_after_commit() -> Result<()> {
 fn network_partition_during_transfer() -> Result<()> {
     with_cluster("cut", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "8s"))?;
-        let held = cluster.failpoint(&scene.source, FaultPoint::SourceSending, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.source, FaultPoint::SourceSending, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
         let cut = Partition::between(cluster, &scene.target, &scene.source)?;
@@ -235,7 +251,9 @@ fn network_partition_during_transfer() -> Result<()> {
             .context("client stalled while the nodes were still partitioned")?;
         drop(cut);
         scene.check_outcome(cluster, &migration)?;
-        cluster.migrate_and_wait("redis-0", &scene.target).context("failed to retry the migration")?;
+        cluster
+            .migrate_and_wait("redis-0", &scene.target)
+            .context("failed to retry the migration")?;
         scene.finish()
     })
 }
@@ -267,8 +285,9 @@ fn failed_step_on_either_side_rolls_back() -> Result<()> {
 }
 
 /// Script that holds a database open, whose device number a copy on this kernel would change.
-const UNDUMPABLE_SCRIPT: &str = "printf 'SQLite format 3' | dd of=/tmp/db conv=sync 2>/dev/null; exec 3<>/tmp/db; \
-    trap 'exit 0' TERM; n=0; while true; do n=$((n+1)); echo count $n; sleep 0.1; done";
+const UNDUMPABLE_SCRIPT: &str = "printf 'SQLite format 3' | dd of=/tmp/db conv=sync 2>/dev/null; \
+                                 exec 3<>/tmp/db; trap 'exit 0' TERM; n=0; while true; do \
+                                 n=$((n+1)); echo count $n; sleep 0.1; done";
 
 #[test]
 fn undumpable_task_aborts_with_reason() -> Result<()> {
@@ -278,7 +297,8 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
         let before = cluster.wait_running("held-0")?;
         wait_for_log_progress(cluster, "held-0")?;
         let pids = cluster.processes_of("held-0")?;
-        let target = cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
+        let target =
+            cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
         let migration = cluster.wait_for_migration(&cluster.migrate("held-0", &target)?)?;
         expect_phase(&migration, "aborted")?;
         ensure!(
@@ -287,7 +307,10 @@ fn undumpable_task_aborts_with_reason() -> Result<()> {
             migration.failure
         );
         let after = cluster.task("held-0")?;
-        ensure!(after.node == before.node && after.epoch == before.epoch && after.restarts == 0, "{after:?}");
+        ensure!(
+            after.node == before.node && after.epoch == before.epoch && after.restarts == 0,
+            "{after:?}"
+        );
         // Only the shell's PID is stable; its children are short-lived.
         let now = cluster.processes_of("held-0")?;
         let survived = |(instance, pids): (&_, &Vec<i32>)| {
@@ -304,14 +327,19 @@ fn migration_waits_for_a_short_exec() -> Result<()> {
         cluster.import("busybox")?;
         cluster.apply(&shell("counter", 1, COUNTER_SCRIPT))?;
         let home = cluster.wait_running("counter-0")?.node;
-        let target = cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
+        let target =
+            cluster.node_names().into_iter().find(|node| *node != home).context("nodes")?;
         let dry_run = ["migrate", "counter-0", "--to", &target, "--dry-run"];
         let mut command = cluster.command(&["exec", "-i", "counter-0", "--", "cat"])?;
         let mut child = command.stdin(std::process::Stdio::piped()).spawn()?;
         wait::until_ok("the dry run to report the exec process", WAIT_TIMEOUT, || {
             let output = cluster.ctl_output(&dry_run, b"")?;
-            let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-            ensure!(output.status.success() && text.contains("ends `clusterctl exec` commands"), "{text}");
+            let text =
+                String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+            ensure!(
+                output.status.success() && text.contains("ends `clusterctl exec` commands"),
+                "{text}"
+            );
             Ok(())
         })?;
         let migration = cluster.migrate("counter-0", &target)?;
@@ -330,7 +358,11 @@ fn migration_waits_for_a_short_exec() -> Result<()> {
 fn wait_for_log_progress(cluster: &Cluster, task: &str) -> Result<()> {
     let last = || -> Result<u64> {
         let log = cluster.ctl(&["logs", task, "--tail", "1"])?;
-        log.trim().rsplit(' ').next().and_then(|n| n.parse().ok()).with_context(|| format!("log: {log:?}"))
+        log.trim()
+            .rsplit(' ')
+            .next()
+            .and_then(|n| n.parse().ok())
+            .with_context(|| format!("log: {log:?}"))
     };
     let before = wait::until("the first line", WAIT_TIMEOUT, || last().map(Some))?;
     wait::until_ok("the log to grow", WAIT_TIMEOUT, || {
@@ -340,8 +372,8 @@ fn wait_for_log_progress(cluster: &Cluster, task: &str) -> Result<()> {
     })
 }
 
-/// Script whose eleven processes share over 8 MiB copy-on-write after forking. Their combined memory limit is
-/// 64 MiB.
+/// Script whose eleven processes share over 8 MiB copy-on-write after forking. Their combined
+/// memory limit is 64 MiB.
 const FORKING_SCRIPT: &str = "x=$(head -c 8388608 /dev/zero | tr '\\0' x); \
     for n in 1 2 3 4 5 6 7 8 9 10; do (while true; do sleep 1; done) & done; wait";
 
@@ -355,7 +387,8 @@ fn cow_memory_over_limit_blocks_migration() -> Result<()> {
             let output = cluster.ctl_output(&["migrate", "forks-0", "--dry-run"], b"")?;
             let stdout = String::from_utf8_lossy(&output.stdout);
             ensure!(
-                output.status.code() == Some(1) && stdout.contains("exceeding its limit of 67108864"),
+                output.status.code() == Some(1)
+                    && stdout.contains("exceeding its limit of 67108864"),
                 "{stdout}"
             );
             Ok(())

@@ -1,6 +1,10 @@
 //! Metrics, alerts and logs, read by the real Prometheus and journald.
 
-use crate::{QUORUM, TWO_NODES};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::background::Background;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
@@ -8,16 +12,13 @@ use dray_e2e::cluster::{Cluster, ClusterSize, built_binary, repository, with_clu
 use dray_e2e::manifest::shell;
 use dray_e2e::{short_or_full, wait};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::process::{Command, Stdio};
-use std::time::Duration;
+
+use crate::{QUORUM, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 const SCHEDULER: &str = "scheduler-1";
 /// Serves one metric, and one that isn't a task's to export.
-const EXPORTER: &str =
-    "printf 'orders_total 7\\ndray_cluster_on_hold 1\\n' >/tmp/metrics; exec httpd -f -p 9100 -h /tmp";
+const EXPORTER: &str = "printf 'orders_total 7\\ndray_cluster_on_hold 1\\n' >/tmp/metrics; exec httpd -f -p 9100 -h /tmp";
 
 fn output(command: &mut Command) -> Result<String> {
     let done = command.output().with_context(|| format!("failed to run {command:?}"))?;
@@ -39,11 +40,13 @@ fn add_user(cluster: &Cluster, name: &str, role: &str) -> Result<String> {
 }
 
 fn samples(text: &str) -> BTreeMap<String, f64> {
-    let lines = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
+    let lines =
+        text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
     lines.filter_map(|(series, value)| Some((series.into(), value.parse().ok()?))).collect()
 }
 
-/// Debian's Prometheus on `node-1`, with the files of `deploy/monitoring`. Its alerts fire without delay.
+/// Debian's Prometheus on `node-1`, with the files of `deploy/monitoring`. Its alerts fire without
+/// delay.
 struct Prometheus<'a> {
     cluster: &'a Cluster,
     _process: Background,
@@ -59,8 +62,9 @@ impl<'a> Prometheus<'a> {
             .replace("192.0.2.", "10.77.0.")
             .replace("15s", "1s")
             .replace("{ url:", "{ refresh_interval: 2s, url:");
-        let rules =
-            fs::read_to_string(shipped.join("alerts.yml"))?.replace(":15s]", ":1s]").replace("[2m", "[5s");
+        let rules = fs::read_to_string(shipped.join("alerts.yml"))?
+            .replace(":15s]", ":1s]")
+            .replace("[2m", "[5s");
         let rules: Vec<&str> = rules.lines().filter(|line| !line.contains(" for: ")).collect();
         fs::write(dir.path().join("prometheus.yml"), config)?;
         fs::write(dir.path().join("alerts.yml"), rules.join("\n"))?;
@@ -74,13 +78,23 @@ impl<'a> Prometheus<'a> {
             .arg("--storage.tsdb.path")
             .arg(dir.path());
         command.args(["--web.listen-address", "127.0.0.1:9090", "--log.level", "error"]);
-        Ok(Prometheus { cluster, _process: Background::spawn(&command, Stdio::inherit())?, _dir: dir })
+        Ok(Prometheus {
+            cluster,
+            _process: Background::spawn(&command, Stdio::inherit())?,
+            _dir: dir,
+        })
     }
 
     fn query(&self, query: &str) -> Result<Vec<Value>> {
         let mut curl = on(self.cluster, "node-1", "curl")?;
-        curl.args(["--silent", "--fail-with-body", "http://127.0.0.1:9090/api/v1/query", "--data-urlencode"]);
-        let mut response: Value = serde_json::from_str(&output(curl.arg(format!("query={query}")))?)?;
+        curl.args([
+            "--silent",
+            "--fail-with-body",
+            "http://127.0.0.1:9090/api/v1/query",
+            "--data-urlencode",
+        ]);
+        let mut response: Value =
+            serde_json::from_str(&output(curl.arg(format!("query={query}")))?)?;
         Ok(serde_json::from_value(response["data"]["result"].take())?)
     }
 
@@ -123,13 +137,17 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
                 cluster.migrate_and_wait("shop-0", node)?;
             }
         }
-        let dashboard: Value =
-            serde_json::from_slice(&fs::read(repository().join("deploy/monitoring/dashboard.json"))?)?;
+        let dashboard: Value = serde_json::from_slice(&fs::read(
+            repository().join("deploy/monitoring/dashboard.json"),
+        )?)?;
         let panels = dashboard["panels"].as_array().context("no panels")?;
         for target in panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten() {
             let query = target["expr"].as_str().context("no query")?;
             prometheus.wait_for(
-                &query.replace("$__rate_interval", "1m").replace("$namespace", ".*").replace(":15s]", ":1s]"),
+                &query
+                    .replace("$__rate_interval", "1m")
+                    .replace("$namespace", ".*")
+                    .replace(":15s]", ":1s]"),
             )?;
         }
         prometheus.wait_for("count(count_over_time(orders_total[5m])) == 1")?;
@@ -138,10 +156,12 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         cluster.apply(&shell("crash", 1, "exec tail /dev/zero"))?;
         cluster.apply(&shell("large", 4, "sleep 999").replace("cpu: 10m", "cpu: 1500m"))?;
         for _ in 0..3 {
-            let _fault = cluster.failpoint("node-3", FaultPoint::SourceDumping, FaultAction::Fail)?;
+            let _fault =
+                cluster.failpoint("node-3", FaultPoint::SourceDumping, FaultAction::Fail)?;
             cluster.wait_for_migration(&cluster.migrate("shop-0", "node-2")?)?;
         }
-        let broken = "DrayTaskCrashLooping DrayTaskPending DrayWorkloadNotReady DrayMigrationsFailing";
+        let broken =
+            "DrayTaskCrashLooping DrayTaskPending DrayWorkloadNotReady DrayMigrationsFailing";
         prometheus.wait_for_alerts(broken)?;
         prometheus.wait_for(r#"dray_task_last_exit_oom_killed{pod="crash-0"} == 1"#)?;
         prometheus.wait_for(r#"dray_migrations_total{trigger="user", result="failed"} == 3"#)?;
@@ -153,7 +173,10 @@ fn prometheus_finds_the_cluster_and_faults_fire_alerts() -> Result<()> {
         cluster.kill("node-3")?;
         prometheus.wait_for(r#"ALERTS{alertname="DrayNodeLost", node="node-3"}"#)?;
         // The task has stopped writing, so its replica falls no further behind.
-        prometheus.wait_for("changes(dray_volume_replica_lag_seconds[8s]) == 0 and count_over_time(dray_volume_replica_lag_seconds[8s]) > 4")?;
+        prometheus.wait_for(
+            "changes(dray_volume_replica_lag_seconds[8s]) == 0 and \
+             count_over_time(dray_volume_replica_lag_seconds[8s]) > 4",
+        )?;
         cluster.kill(&cluster.leader_after(&leader)?)?;
         prometheus.wait_for_alerts("DraySchedulerDown DrayNoLeader DrayTaskCrashLooping")?;
         cluster.up()?;
@@ -179,13 +202,18 @@ fn rules_pass_their_tests_and_have_runbooks() -> Result<()> {
 #[test]
 fn prometheus_keeps_a_nodes_own_metrics_and_none_that_a_node_could_forge() -> Result<()> {
     let config = fs::read_to_string(repository().join("deploy/monitoring/prometheus.yml"))?;
-    let kept = config.lines().find_map(|line| line.trim().strip_prefix("regex: ")).context("no filter")?;
+    let kept =
+        config.lines().find_map(|line| line.trim().strip_prefix("regex: ")).context("no filter")?;
     let kept = regex::Regex::new(&format!("^{}$", kept.trim_matches('"')))?;
     let reference = fs::read_to_string(repository().join("docs/metrics.md"))?;
-    let (of_schedulers, of_nodes) = reference.split_once("\n## Nodes").context("no metrics of nodes")?;
+    let (of_schedulers, of_nodes) =
+        reference.split_once("\n## Nodes").context("no metrics of nodes")?;
     let rows = of_schedulers.lines().chain(of_nodes.lines());
     for name in rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()) {
-        ensure!(kept.is_match(name) == of_nodes.contains(&format!("| `{name}`")), "{name} is misfiltered");
+        ensure!(
+            kept.is_match(name) == of_nodes.contains(&format!("| `{name}`")),
+            "{name} is misfiltered"
+        );
     }
     Ok(())
 }
@@ -196,12 +224,15 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
         let token = add_user(cluster, "prometheus", "metrics")?;
         let sidecar = "      - { name: side, image: 'busybox:1', command: [sh, -c, 'while usleep 20000; do :; done'] }\n    restart:";
         cluster.import("busybox")?;
-        cluster
-            .apply(&shell("busy", 1, "while usleep 20000; do :; done").replace("    restart:", sidecar))?;
+        cluster.apply(
+            &shell("busy", 1, "while usleep 20000; do :; done").replace("    restart:", sidecar),
+        )?;
         let mut node = cluster.wait_running("busy-0")?.node;
         let read = |node: &str| {
             let mut all = samples(&cluster.scrape(node, &token)?);
-            all.retain(|series, _| series.contains("_total{") || series.starts_with("container_start"));
+            all.retain(|series, _| {
+                series.contains("_total{") || series.starts_with("container_start")
+            });
             // The ID tells the task's stays on a node apart.
             let id = format!("@{}", cluster.task("busy-0")?.epoch);
             ensure!(
@@ -235,11 +266,13 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
         }
         let all = check_metrics(cluster, &token)?;
         ensure!(
-            all.contains("dray_migration_freeze_seconds_count ") && !all.contains("freeze_seconds_count 0"),
+            all.contains("dray_migration_freeze_seconds_count ")
+                && !all.contains("freeze_seconds_count 0"),
             "{all}"
         );
         check_user_actions(cluster, &node, &token)?;
-        // A checkpoint's counters are from the past, which a rate would take for a reset and a leap.
+        // A checkpoint's counters are from the past, which a rate would take for a reset and a
+        // leap.
         cluster.ctl(&["checkpoint", "create", "busy-0", "--name", "saved"])?;
         let stopped = samples(&cluster.scrape(SCHEDULER, &token)?);
         let is_wanted = |(series, value): (&String, &f64)| {
@@ -262,7 +295,8 @@ fn migrating_task_is_counted_once_and_its_counters_continue() -> Result<()> {
 /// What a user does to a task on purpose is no failure.
 fn check_user_actions(cluster: &Cluster, node: &str, token: &str) -> Result<()> {
     let held = cluster.failpoint(node, FaultPoint::SourceDumping, FaultAction::Pause)?;
-    let migration = cluster.migrate("busy-0", if node == "node-1" { "node-2" } else { "node-1" })?;
+    let migration =
+        cluster.migrate("busy-0", if node == "node-1" { "node-2" } else { "node-1" })?;
     held.wait_reached()?;
     ensure!(
         !cluster.scrape(node, token)?.contains("busy-0"),
@@ -272,14 +306,19 @@ fn check_user_actions(cluster: &Cluster, node: &str, token: &str) -> Result<()> 
     drop(held);
     cluster.ctl(&["pause", "busy-0"])?;
     let all = samples(&cluster.scrape(SCHEDULER, token)?);
-    let value =
-        |prefix: &str| all.iter().find(|(series, _)| series.starts_with(prefix)).map(|(_, value)| *value);
+    let value = |prefix: &str| {
+        all.iter().find(|(series, _)| series.starts_with(prefix)).map(|(_, value)| *value)
+    };
     ensure!(value(r#"dray_migrations_total{trigger="user",result="cancelled"}"#) == Some(1.0));
-    ensure!(value("dray_task_migration_failures").is_none() && value("dray_task_migratable") == Some(0.0));
+    ensure!(
+        value("dray_task_migration_failures").is_none()
+            && value("dray_task_migratable") == Some(0.0)
+    );
     cluster.ctl(&["unpause", "busy-0"]).map(drop)
 }
 
-/// Lints what both daemons export, and compares it with the reference. Returns the scheduler's text.
+/// Lints what both daemons export, and compares it with the reference. Returns the scheduler's
+/// text.
 fn check_metrics(cluster: &Cluster, token: &str) -> Result<String> {
     let node = cluster.scrape("node-1", token)?;
     let scheduler = cluster.scrape(SCHEDULER, token)?;
@@ -311,7 +350,8 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
         let all = add_user(cluster, "all", "metrics")?;
         let one = add_user(cluster, "one", "operator:shop")?;
         let refused = |daemon, token: &str, code| {
-            let error = cluster.scrape(daemon, token).err().context("the scrape was allowed")?.to_string();
+            let error =
+                cluster.scrape(daemon, token).err().context("the scrape was allowed")?.to_string();
             ensure!(error.contains(&format!("error: {code}")), "{daemon}: {error}");
             Ok(())
         };
@@ -351,7 +391,8 @@ fn only_the_metrics_role_scrapes_and_nodes_need_no_scheduler_for_that() -> Resul
     })
 }
 
-/// A node passes at most ten unknown tokens a second on to the schedulers. No slow machine can fail this bound.
+/// A node passes at most ten unknown tokens a second on to the schedulers. No slow machine can fail
+/// this bound.
 fn check_strangers_take_turns(scrape: impl Fn() -> Result<()> + Sync) -> Result<()> {
     let started = std::time::Instant::now();
     std::thread::scope(|scope| {
@@ -389,8 +430,9 @@ fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
         })?;
         let find = |fields: &str| {
             wait::until(fields, WAIT_TIMEOUT, || {
-                let found =
-                    output(&mut inside(&format!("journalctl -D /run/log/journal -o json {fields}"))?)?;
+                let found = output(&mut inside(&format!(
+                    "journalctl -D /run/log/journal -o json {fields}"
+                ))?)?;
                 Ok(found.lines().next().map(serde_json::from_str::<Value>).transpose()?)
             })
         };
@@ -401,15 +443,24 @@ fn logs_of_tasks_and_daemons_reach_journald() -> Result<()> {
             "echo DRAY_TASK=other >&2; while echo tick; do usleep 100000; done",
         ))?;
         let record = find("DRAY_TASK=shop-0 PRIORITY=3")?;
-        ensure!(record["MESSAGE"] == "DRAY_TASK=other" && record["IMAGE_NAME"] == "busybox:1", "{record}");
+        ensure!(
+            record["MESSAGE"] == "DRAY_TASK=other" && record["IMAGE_NAME"] == "busybox:1",
+            "{record}"
+        );
         let agent = built_binary("dray-node-agent")?;
         inside(&format!("DRAY_LOG=journald {} --config /missing", agent.display()))?.status()?;
-        ensure!(find("TARGET=dray_node_agent PRIORITY=3")?["MESSAGE"].to_string().contains("/missing"));
+        ensure!(
+            find("TARGET=dray_node_agent PRIORITY=3")?["MESSAGE"].to_string().contains("/missing")
+        );
 
         // The task runs on while journald is gone, and the gap is reported.
         let socket = "/run/systemd/journal/socket";
-        output(&mut inside(&format!("mv {socket} {socket}.away; sleep 0.5; mv {socket}.away {socket}"))?)?;
-        ensure!(find("DRAY_TASK=shop-0 PRIORITY=4")?["MESSAGE"].to_string().contains("were not sent"));
+        output(&mut inside(&format!(
+            "mv {socket} {socket}.away; sleep 0.5; mv {socket}.away {socket}"
+        ))?)?;
+        ensure!(
+            find("DRAY_TASK=shop-0 PRIORITY=4")?["MESSAGE"].to_string().contains("were not sent")
+        );
         drop(journald);
         ensure!(cluster.task("shop-0")?.restarts == 0);
         Ok(())

@@ -1,17 +1,20 @@
-//! Multi-container tasks: shared namespaces and volumes, exits and restarts, and migration as one unit.
+//! Multi-container tasks: shared namespaces and volumes, exits and restarts, and migration as one
+//! unit.
 
-use crate::TWO_NODES;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::{process, wait};
 use serde_json::{Value, json};
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Script that requests the page repeatedly over one connection. Once `/tmp/stop` exists, it requests nginx's
-/// status page.
+/// Script that requests the page repeatedly over one connection. Once `/tmp/stop` exists, it
+/// requests nginx's status page.
 const CLIENT_SCRIPT: &str = r"until wget -q -O /dev/null http://site/; do sleep 0.2; done
     ask() { printf 'GET %s HTTP/1.1\r\nHost: site\r\n\r\n' $1; }
     (until [ -e /tmp/stop ]; do ask /; sleep 0.1; done; ask /status; sleep 9999) | nc site 80";
@@ -35,46 +38,66 @@ fn apply(cluster: &Cluster, name: &str, restart: &str, mut template: Value) -> R
 }
 
 fn exec(cluster: &Cluster, task: &str, container: &str, script: &str) -> Result<String> {
-    Ok(cluster.ctl(&["exec", "-c", container, task, "--", "/bin/sh", "-c", script])?.trim().to_owned())
+    Ok(cluster
+        .ctl(&["exec", "-c", container, task, "--", "/bin/sh", "-c", script])?
+        .trim()
+        .to_owned())
 }
 
 /// Returns the task's node and the other node.
 fn source_and_target(cluster: &Cluster, task: &str) -> Result<(String, String)> {
     let here = cluster.task(task)?.node;
-    let other = cluster.node_names().into_iter().find(|node| *node != here).context("no second node")?;
+    let other =
+        cluster.node_names().into_iter().find(|node| *node != here).context("no second node")?;
     Ok((here, other))
 }
 
 /// Waits until `get task` shows the expected `[name, running, last exit code]` for each container.
 fn wait_for_containers(cluster: &Cluster, task: &str, expected: &Value) -> Result<()> {
     wait::until_ok(&format!("the containers of {task}"), WAIT_TIMEOUT, || {
-        let task: Value = serde_json::from_str(&cluster.ctl(&["get", "task", task, "-o", "json"])?)?;
+        let task: Value =
+            serde_json::from_str(&cluster.ctl(&["get", "task", task, "-o", "json"])?)?;
         let containers = task["containers"].as_array().into_iter().flatten();
-        let shown: Value =
-            containers.map(|one| json!([one["name"], one["running"], one["lastExit"]["code"]])).collect();
+        let shown: Value = containers
+            .map(|one| json!([one["name"], one["running"], one["lastExit"]["code"]]))
+            .collect();
         ensure!(shown == *expected, "{task}");
         Ok(())
     })
 }
 
-/// Waits until the container logs another line, and checks that each line ends with its line number.
+/// Waits until the container logs another line, and checks that each line ends with its line
+/// number.
 fn wait_for_log_progress(cluster: &Cluster, task: &str, container: &str) -> Result<()> {
     let log = || cluster.ctl(&["logs", task, "-c", container]);
     let before = wait::until("the log", WAIT_TIMEOUT, || log().map(Some))?;
-    let now = wait::until("another line", WAIT_TIMEOUT, || Ok(Some(log()?).filter(|now| *now != before)))?;
-    ensure!(now.lines().zip(1..).all(|(line, number)| line.ends_with(&format!(" {number}"))), "{now}");
+    let now =
+        wait::until(
+            "another line",
+            WAIT_TIMEOUT,
+            || Ok(Some(log()?).filter(|now| *now != before)),
+        )?;
+    ensure!(
+        now.lines().zip(1..).all(|(line, number)| line.ends_with(&format!(" {number}"))),
+        "{now}"
+    );
     Ok(())
 }
 
-/// Migrates a task, killing and restarting an agent at `point`. Returns the migration's final phase.
+/// Migrates a task, killing and restarting an agent at `point`. Returns the migration's final
+/// phase.
 fn migrate_with_crash(cluster: &Cluster, task: &str, point: FaultPoint) -> Result<String> {
     let (source, target) = source_and_target(cluster, task)?;
     let node = if point.is_on_source() { &source } else { &target };
     let failpoint = cluster.failpoint(node, point, FaultAction::Pause)?;
     let migration = cluster.migrate_with(task, &target, &["--engine=criu"])?;
     failpoint.wait_reached()?;
-    let on_source = cluster.processes_of(task)?.into_iter().filter(|((node, _), _)| *node == source);
-    ensure!(on_source.flat_map(|(_, pids)| pids).all(process::is_frozen), "a container isn't frozen");
+    let on_source =
+        cluster.processes_of(task)?.into_iter().filter(|((node, _), _)| *node == source);
+    ensure!(
+        on_source.flat_map(|(_, pids)| pids).all(process::is_frozen),
+        "a container isn't frozen"
+    );
     cluster.kill(node)?;
     drop(failpoint);
     cluster.up()?;
@@ -87,7 +110,12 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
         cluster.import("busybox")?;
         cluster.import("nginx")?;
         cluster.apply(include_str!("../../../../examples/site.yaml"))?;
-        apply(cluster, "client", "never", json!({"containers": [script("main", CLIENT_SCRIPT, json!({}))]}))?;
+        apply(
+            cluster,
+            "client",
+            "never",
+            json!({"containers": [script("main", CLIENT_SCRIPT, json!({}))]}),
+        )?;
         let client_has = |text: &str| {
             wait::until(text, WAIT_TIMEOUT, || {
                 Ok(Some(cluster.ctl(&["logs", "client-0"])?).filter(|log| log.contains(text)))
@@ -99,7 +127,11 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
         for (point, phase) in
             [(FaultPoint::SourceFrozen, "aborted"), (FaultPoint::TargetCommitted, "cleaned")]
         {
-            ensure!(migrate_with_crash(cluster, "site-0", point)? == phase, "{:?}", cluster.migrations()?);
+            ensure!(
+                migrate_with_crash(cluster, "site-0", point)? == phase,
+                "{:?}",
+                cluster.migrations()?
+            );
             wait_for_log_progress(cluster, "site-0", "writer")?;
         }
         wait::until("the client to stop", WAIT_TIMEOUT, || {
@@ -126,7 +158,8 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
             "wget -q -O - http://127.0.0.1/ && ! pidof nginx && ! test -e /etc/nginx",
         )?;
         for (container, mib) in [("nginx", 128), ("writer", 32)] {
-            let limit = "cd /sys/fs/cgroup; cat memory.max 2>/dev/null || cat memory/memory.limit_in_bytes";
+            let limit =
+                "cd /sys/fs/cgroup; cat memory.max 2>/dev/null || cat memory/memory.limit_in_bytes";
             ensure!(exec(cluster, "site-0", container, limit)? == (mib << 20).to_string());
         }
 
@@ -137,7 +170,9 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
             exec(cluster, "client-0", "main", "wget -q -O - http://site-0/")?.parse::<u32>().ok()
                 >= pages.last().copied()
         );
-        ["site", "client"].iter().try_for_each(|name| cluster.ctl(&["delete", "workload", name]).map(drop))
+        ["site", "client"]
+            .iter()
+            .try_for_each(|name| cluster.ctl(&["delete", "workload", name]).map(drop))
     })
 }
 
@@ -145,10 +180,11 @@ fn nginx_and_sidecar_migrate_together_under_load() -> Result<()> {
 fn shared_pid_namespace_and_full_connection_migrate() -> Result<()> {
     with_cluster("pair", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        // The reader is slow, so the buffers at both ends of the connection are full. It prints the number of
-        // each valid block.
-        let reads = "sleep 9999 | nc -l -p 7000 | while :; do n=$((n + 1)); \
-            [ $(dd bs=65536 count=1 iflag=fullblock 2>/dev/null | tr -d ' ') = $n ] || exit 9; echo block $n; sleep 0.1; done";
+        // The reader is slow, so the buffers at both ends of the connection are full. It prints the
+        // number of each valid block.
+        let reads = "sleep 9999 | nc -l -p 7000 | while :; do n=$((n + 1)); [ $(dd bs=65536 \
+                     count=1 iflag=fullblock 2>/dev/null | tr -d ' ') = $n ] || exit 9; echo \
+                     block $n; sleep 0.1; done";
         let sends = "(sleep 9999 &); until netstat -ltn | grep -q 7000; do sleep 0.1; done; \
             while n=$((n + 1)); printf %65536d $n; do :; done | nc 127.0.0.1 7000; exit 8";
         let containers = [
@@ -156,7 +192,12 @@ fn shared_pid_namespace_and_full_connection_migrate() -> Result<()> {
             script("reader", reads, json!({})),
             script("once", "echo done", json!({})),
         ];
-        apply(cluster, "pair", "never", json!({"shareProcessNamespace": true, "containers": containers}))?;
+        apply(
+            cluster,
+            "pair",
+            "never",
+            json!({"shareProcessNamespace": true, "containers": containers}),
+        )?;
         let running = json!([["sender", true, null], ["reader", true, null], ["once", false, 0]]);
         wait_for_containers(cluster, "pair-0", &running)?;
         wait_for_log_progress(cluster, "pair-0", "reader")?;
@@ -169,7 +210,8 @@ fn shared_pid_namespace_and_full_connection_migrate() -> Result<()> {
             wait_for_log_progress(cluster, "pair-0", "reader")?;
             ensure!(exec(cluster, "pair-0", "reader", "pidof nc")? == processes, "after {mode}");
         }
-        // Check the connection directly: the reader wouldn't notice a reset until it has drained its buffer.
+        // Check the connection directly: the reader wouldn't notice a reset until it has drained
+        // its buffer.
         ensure!(exec(cluster, "pair-0", "reader", "netstat -tn | grep -c ESTABLISHED")? == "2");
         wait_for_containers(cluster, "pair-0", &running)?;
         cluster.ctl(&["delete", "workload", "pair"]).map(drop)
@@ -194,7 +236,12 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             "never",
             json!({"initContainers": [script("setup", "exit 3", json!({}))], "containers": [waits]}),
         )?;
-        apply(cluster, "late", "never", json!({"containers": [waits, script("side", "exit 4", json!({}))]}))?;
+        apply(
+            cluster,
+            "late",
+            "never",
+            json!({"containers": [waits, script("side", "exit 4", json!({}))]}),
+        )?;
         apply(
             cluster,
             "done",
@@ -206,13 +253,19 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
         let volumes = json!([{"name": "tools", "mountPath": "/tools", "size": "16Mi"}]);
         let install = r"cd /tools; rm -f pipe; mkfifo pipe; printf '#!/bin/sh\nsleep 9999 3<>/tools/pipe' >run; chmod +x run";
         let health = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "interval": "1s", "timeout": "1s", "startPeriod": "1h", "failureThreshold": 30});
-        let side = "exec 3<>/tools/pipe; until [ -e /tmp/end ]; do sleep 0.2; done; echo bye; exit 5";
+        let side =
+            "exec 3<>/tools/pipe; until [ -e /tmp/end ]; do sleep 0.2; done; echo bye; exit 5";
         let setup = script("setup", install, json!({"volumes": volumes}));
         let containers = [
             json!({"name": "main", "image": "busybox:1", "command": ["/tools/run"], "volumes": volumes}),
             script("side", side, json!({"healthcheck": health, "volumes": volumes})),
         ];
-        apply(cluster, "duo", "always", json!({"initContainers": [setup], "containers": containers}))?;
+        apply(
+            cluster,
+            "duo",
+            "always",
+            json!({"initContainers": [setup], "containers": containers}),
+        )?;
         let task = wait_for_status("duo-0", "running", "container side: readiness: `test")?;
         cluster.restart(&task.node)?;
         wait::until_ok("the task to be ready", WAIT_TIMEOUT, || {
@@ -221,7 +274,9 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             Ok(())
         })?;
         let refused = cluster
-            .wait_for_migration(&cluster.migrate("duo-0", &source_and_target(cluster, "duo-0")?.1)?)?
+            .wait_for_migration(
+                &cluster.migrate("duo-0", &source_and_target(cluster, "duo-0")?.1)?,
+            )?
             .failure;
         ensure!(
             refused.contains("two containers share the open pipe or deleted file /tools/pipe"),
@@ -242,7 +297,9 @@ fn containers_have_separate_health_and_exit_status() -> Result<()> {
             ("done-0", "", 0),
         ] {
             ensure!(
-                wait_for_status(task, "exited", message)?.last_exit.is_some_and(|exit| exit.code == code),
+                wait_for_status(task, "exited", message)?
+                    .last_exit
+                    .is_some_and(|exit| exit.code == code),
                 "{task}"
             );
             ensure!(cluster.processes_of(task)?.is_empty(), "{task} still has processes");
@@ -258,8 +315,14 @@ fn main_container_waits_for_its_dependency() -> Result<()> {
     with_cluster("awaited", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let awaited = json!({"healthcheck": {"tcp": {"port": 80}}});
-        let calls = script("main", "wget -qO- http://localhost/etc/hostname", json!({"dependsOn": ["side"]}));
-        for (name, side, code) in [("slow", "sleep 2; exec httpd -f -h /", 0), ("broken", "exit 7", 7)] {
+        let calls = script(
+            "main",
+            "wget -qO- http://localhost/etc/hostname",
+            json!({"dependsOn": ["side"]}),
+        );
+        for (name, side, code) in
+            [("slow", "sleep 2; exec httpd -f -h /", 0), ("broken", "exit 7", 7)]
+        {
             apply(
                 cluster,
                 name,
@@ -283,8 +346,8 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
         // Each start and each graceful stop appends a line to a file in the volume.
         let serves = |name: &str, port: u16| {
             let run = format!(
-                "echo {name} >>/v/starts; trap 'echo {name} stops >>/v/starts; exit' TERM; httpd -p {port} -h /etc; \
-                 until [ -e /tmp/end ]; do sleep 0.1; done; exit 5"
+                "echo {name} >>/v/starts; trap 'echo {name} stops >>/v/starts; exit' TERM; httpd \
+                 -p {port} -h /etc; until [ -e /tmp/end ]; do sleep 0.1; done; exit 5"
             );
             let live = json!({"exec": {"command": ["test", "!", "-e", "/tmp/sick"]}, "interval": "1s", "timeout": "1s", "failureThreshold": 3});
             let volumes = json!([{"name": "v", "mountPath": "/v", "size": "16Mi"}]);
@@ -298,12 +361,17 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
                 },
             )
         };
-        apply(cluster, "app", "always", json!({"containers": [serves("web", 80), serves("worker", 81)]}))?;
+        apply(
+            cluster,
+            "app",
+            "always",
+            json!({"containers": [serves("web", 80), serves("worker", 81)]}),
+        )?;
         let mut expected = vec!["web", "worker"];
         let mut restarts = |how: Option<(&str, &str)>, lines: &[&'static str]| {
             if let Some((container, file)) = how {
-                // An exec is rejected while the task is migrating, and may be killed together with its
-                // container.
+                // An exec is rejected while the task is migrating, and may be killed together with
+                // its container.
                 wait::until_ok("the container to accept exec", WAIT_TIMEOUT, || {
                     exec(cluster, "app-0", container, "true").map(drop)
                 })?;
@@ -312,7 +380,8 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
             expected.extend(lines);
             expected.sort_unstable();
             wait::until_ok("the restart", WAIT_TIMEOUT, || {
-                let reach = "wget -qO/dev/null http://app-0:80/hostname && wget -qO/dev/null http://localhost:81/hostname";
+                let reach = "wget -qO/dev/null http://app-0:80/hostname && wget -qO/dev/null \
+                             http://localhost:81/hostname";
                 let starts = exec(cluster, "app-0", "web", &format!("{reach} && sort /v/starts"))?;
                 ensure!(
                     starts.lines().eq(expected.iter().copied()) && cluster.task("app-0")?.ready,
@@ -334,9 +403,9 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
 
         let containers = [serves("web", 80), script("worker", "exit 6", json!({}))];
         let spec = json!({"template": {"terminationGracePeriod": "1s", "containers": containers}});
-        let broken =
-            json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "app"}, "spec": spec});
-        let refused = cluster.ctl_refused(&["apply", "-f", "-", "--wait"], broken.to_string().as_bytes())?;
+        let broken = json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "app"}, "spec": spec});
+        let refused =
+            cluster.ctl_refused(&["apply", "-f", "-", "--wait"], broken.to_string().as_bytes())?;
         ensure!(refused.contains("container worker exited with code 6"), "{refused}");
         cluster.ctl(&["delete", "workload", "app"]).map(drop)
     })
@@ -346,8 +415,10 @@ fn containers_restart_separately_also_after_migrations() -> Result<()> {
 fn task_migrates_while_sidecar_is_in_backoff() -> Result<()> {
     with_cluster("backoff", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        let counts = script("main", "while n=$((n + 1)); do echo line $n; sleep 0.1; done", json!({}));
-        let side = script("side", "echo started; sleep 1; exit 3", json!({"ports": [{"port": 80}]}));
+        let counts =
+            script("main", "while n=$((n + 1)); do echo line $n; sleep 0.1; done", json!({}));
+        let side =
+            script("side", "echo started; sleep 1; exit 3", json!({"ports": [{"port": 80}]}));
         let template = json!({"terminationGracePeriod": "0s", "restart": {"backoff": "10s"}, "containers": [counts, side]});
         let spec = json!({"template": template});
         cluster.apply(
@@ -357,7 +428,8 @@ fn task_migrates_while_sidecar_is_in_backoff() -> Result<()> {
         let waits = |restarts| {
             wait::until_ok("the backoff", WAIT_TIMEOUT, || {
                 let task = cluster.task("loop-0")?;
-                let has_reason = task.message == "container side: exited with code 3; waiting to restart";
+                let has_reason =
+                    task.message == "container side: exited with code 3; waiting to restart";
                 ensure!(has_reason && !task.ready && task.restarts >= restarts, "{task:?}");
                 Ok(())
             })
@@ -393,9 +465,11 @@ fn sidecar_is_watched_while_main_container_is_in_backoff() -> Result<()> {
                 .to_string(),
         )?;
         wait::until_ok("both containers to exit", WAIT_TIMEOUT, || {
-            let task: Value = serde_json::from_str(&cluster.ctl(&["get", "task", "both-0", "-o", "json"])?)?;
+            let task: Value =
+                serde_json::from_str(&cluster.ctl(&["get", "task", "both-0", "-o", "json"])?)?;
             ensure!(
-                [0, 1].map(|at| task["containers"][at]["lastExit"]["code"].as_i64()) == [Some(5), Some(6)],
+                [0, 1].map(|at| task["containers"][at]["lastExit"]["code"].as_i64())
+                    == [Some(5), Some(6)],
                 "{task}"
             );
             Ok(())

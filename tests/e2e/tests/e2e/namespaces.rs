@@ -1,10 +1,13 @@
-//! Namespaces keep objects of the same name apart: on the nodes, in DNS, in the firewall and on the command line.
+//! Namespaces keep objects of the same name apart: on the nodes, in DNS, in the firewall and on the
+//! command line.
 
-use crate::TWO_NODES;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -57,7 +60,10 @@ fn namespaces_keep_equal_names_apart() -> Result<()> {
             [("default", "db", "db, db.shop"), ("shop", "db", &admitted), (&far, &long, "db")]
         {
             let text = manifest(name, namespace, peers);
-            cluster.ctl_with_stdin(&["-n", namespace, "apply", "--no-wait", "-f", "-"], text.as_bytes())?;
+            cluster.ctl_with_stdin(
+                &["-n", namespace, "apply", "--no-wait", "-f", "-"],
+                text.as_bytes(),
+            )?;
         }
         let stranger = format!("{long}-0.{far}");
         for task in ["db-0", "db-0.shop", &stranger] {
@@ -134,9 +140,22 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
         "hostname; hostname -f; cat /etc/owner/name",
     ])?;
     ensure!(names == "db-0\ndb-0.shop\nshop", "{names:?}");
-    let own =
-        ["-n", "shop", "exec", "db-0", "-c", &"s".repeat(40), "--", "sh", "-c", "hostname; hostname -f"];
-    ensure!(cluster.ctl(&own)? == "mail.example.com\n".repeat(2), "`hostname` didn't survive the migration");
+    let own = [
+        "-n",
+        "shop",
+        "exec",
+        "db-0",
+        "-c",
+        &"s".repeat(40),
+        "--",
+        "sh",
+        "-c",
+        "hostname; hostname -f",
+    ];
+    ensure!(
+        cluster.ctl(&own)? == "mail.example.com\n".repeat(2),
+        "`hostname` didn't survive the migration"
+    );
     for kind in ["all", "volumes", "secrets", "migrations", "events"] {
         let listed = cluster.ctl(&["get", kind])?;
         ensure!(
@@ -148,7 +167,12 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
     ensure!(all.starts_with("NAMESPACE") && all.lines().count() == 4, "{all}");
     let names = cluster.ctl(&["get", "workloads", "-A", "-o", "name"])?;
     ensure!(names.starts_with("workload/db.default\nworkload/db.shop\n"), "{names}");
-    refused(cluster, &["-n", "shop", "volume", "restore", "db-0.default", "-r", "/none"], "", "--as db-0")?;
+    refused(
+        cluster,
+        &["-n", "shop", "volume", "restore", "db-0.default", "-r", "/none"],
+        "",
+        "--as db-0",
+    )?;
     let live = cluster.ctl(&["-n", "shop", "get", "workload", "db", "-o", "yaml"])?;
     let applied = cluster.ctl_with_stdin(&["apply", "-f", "-"], live.as_bytes())?;
     ensure!(applied.contains("unchanged"), "{applied}");
@@ -162,8 +186,8 @@ fn commands_stay_in_their_namespace(cluster: &Cluster) -> Result<()> {
 
 fn nothing_crosses(cluster: &Cluster) -> Result<()> {
     for spelling in ["owner.shop", "owner.shop/name", "../owner.shop", "owner.default.shop"] {
-        let text =
-            manifest("thief", "default", "db").replace("secret: owner", &format!("secret: {spelling}"));
+        let text = manifest("thief", "default", "db")
+            .replace("secret: owner", &format!("secret: {spelling}"));
         refused(cluster, &["apply", "-f", "-"], &text, "own namespace")?;
     }
     refused(
@@ -172,7 +196,16 @@ fn nothing_crosses(cluster: &Cluster) -> Result<()> {
         "",
         "not in the namespace shop",
     )?;
-    cluster.ctl(&["-n", "shop", "checkpoint", "create", "db-0", "--name", "saved", "--leave-running"])?;
+    cluster.ctl(&[
+        "-n",
+        "shop",
+        "checkpoint",
+        "create",
+        "db-0",
+        "--name",
+        "saved",
+        "--leave-running",
+    ])?;
     refused(
         cluster,
         &["checkpoint", "restore", "saved.shop", "--as", "thief.default"],
@@ -196,7 +229,12 @@ fn volume_is_copied_within_the_quota(cluster: &Cluster) -> Result<()> {
 }
 
 fn deletion_keeps_data(cluster: &Cluster) -> Result<()> {
-    refused(cluster, &["delete", "namespace", "shop"], "", "volume/db-0.shop/data, checkpoint/saved.shop")?;
+    refused(
+        cluster,
+        &["delete", "namespace", "shop"],
+        "",
+        "volume/db-0.shop/data, checkpoint/saved.shop",
+    )?;
     cluster.ctl(&["-n", "shop", "delete", "checkpoint", "saved"])?;
     cluster.ctl(&["-n", "shop", "delete", "db", "--volumes"])?;
     cluster.ctl(&[
@@ -214,8 +252,8 @@ fn deletion_keeps_data(cluster: &Cluster) -> Result<()> {
         "trap exit TERM; sleep 999 & wait",
     ])?;
     cluster.ctl(&["delete", "namespace", "shop"])?;
-    let left =
-        cluster.ctl(&["get", "secrets", "-A", "-o", "json"])? + &cluster.ctl(&["get", "namespaces"])?;
+    let left = cluster.ctl(&["get", "secrets", "-A", "-o", "json"])?
+        + &cluster.ctl(&["get", "namespaces"])?;
     ensure!(!left.contains("shop"), "{left}");
     let page = cluster.ctl(&["exec", "db-0", "--", "cat", "/data/index.html"])?;
     ensure!(page == "default", "the default namespace's task was disturbed: {page:?}");

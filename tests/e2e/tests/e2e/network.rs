@@ -1,7 +1,10 @@
-//! Networking: DNS, service IPs, egress, published ports and network policy. Connections survive the
-//! migration of either end.
+//! Networking: DNS, service IPs, egress, published ports and network policy. Connections survive
+//! the migration of either end.
 
-use crate::THREE_NODES;
+use std::net::TcpListener;
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, built_binary, with_cluster};
 use dray_e2e::manifest::shell;
@@ -9,14 +12,13 @@ use dray_e2e::talk::{EchoStats, IMAGE};
 use dray_e2e::{short_or_full, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::net::TcpListener;
-use std::process::{Child, Stdio};
-use std::time::Duration;
+
+use crate::THREE_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the connections of each kind, the migrations per task, and the test's duration in seconds. Override
-/// with, for example, `DRAY_TALK=1000,10,300`.
+/// Returns the connections of each kind, the migrations per task, and the test's duration in
+/// seconds. Override with, for example, `DRAY_TALK=1000,10,300`.
 fn scale() -> [usize; 3] {
     let wanted = std::env::var("DRAY_TALK").unwrap_or_default();
     let numbers: Vec<usize> = wanted.split(',').filter_map(|number| number.parse().ok()).collect();
@@ -27,8 +29,9 @@ fn scale() -> [usize; 3] {
 fn talk_command(name: &str, args: &[&str], extra_fields: &str) -> String {
     let command = serde_json::json!([&["/bin/dray-talk"], args].concat());
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{type: service, lease: 0s, \
-         template: {{terminationGracePeriod: 0s, restart: {{mode: never}}, containers: [{{name: main, image: '{IMAGE}', command: {command}, {extra_fields}}}]}}}}}}"
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{type: \
+         service, lease: 0s, template: {{terminationGracePeriod: 0s, restart: {{mode: never}}, \
+         containers: [{{name: main, image: '{IMAGE}', command: {command}, {extra_fields}}}]}}}}}}"
     )
 }
 
@@ -40,7 +43,8 @@ fn spawn_external(cluster: &Cluster, args: &[&str]) -> Result<Child> {
     Ok(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?)
 }
 
-/// Parses the JSON report of `dray-talk`, and checks that it completed over 20 round trips without errors.
+/// Parses the JSON report of `dray-talk`, and checks that it completed over 20 round trips without
+/// errors.
 fn check_report(kind: &str, report: &str) -> Result<EchoStats> {
     let report: EchoStats =
         serde_json::from_str(report.trim()).with_context(|| format!("{kind}: {report}"))?;
@@ -68,7 +72,11 @@ fn wait_for_report(kind: &str, child: Child) -> Result<EchoStats> {
 fn all_connection_kinds_survive_migration() -> Result<()> {
     with_cluster("outside", THREE_NODES, |cluster| {
         cluster.import_binary("dray-talk", IMAGE)?;
-        cluster.apply(&talk_command("echo", &["serve", "7000"], "ports: [{port: 7000, publish: 7000}]"))?;
+        cluster.apply(&talk_command(
+            "echo",
+            &["serve", "7000"],
+            "ports: [{port: 7000, publish: 7000}]",
+        ))?;
         let mut server = spawn_external(cluster, &["serve", "9000"])?;
         let result = check_all_connection_kinds(cluster);
         server.kill()?;
@@ -89,7 +97,10 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
     cluster.apply(&talk_command("inside", &call_args("echo:7000", &scale), ""))?;
     cluster.apply(&talk_command("outgoing", &call_args("10.77.0.200:9000", &scale), ""))?;
     let dial = |node: &str| {
-        spawn_external(cluster, &call_args(&format!("{}:7000", cluster.member(node)?.underlay()), &scale))
+        spawn_external(
+            cluster,
+            &call_args(&format!("{}:7000", cluster.member(node)?.underlay()), &scale),
+        )
     };
     let nodes = cluster.node_names();
     let other = nodes.iter().find(|node| **node != home).context("no second node")?;
@@ -102,12 +113,17 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
     let mut direct = dial(&home)?;
     let mut forwarded = dial(other)?;
     for task in ["inside-0", "outgoing-0"] {
-        cluster.wait_running(task).with_context(|| cluster.ctl(&["logs", task]).unwrap_or_default())?;
+        cluster
+            .wait_running(task)
+            .with_context(|| cluster.ctl(&["logs", task]).unwrap_or_default())?;
     }
     for _ in 0..migrations {
         for task in ["echo-0", "inside-0", "outgoing-0"] {
             let here = cluster.task(task)?.node;
-            let at = nodes.iter().position(|node| *node == here).context("the task's node is unknown")?;
+            let at = nodes
+                .iter()
+                .position(|node| *node == here)
+                .context("the task's node is unknown")?;
             cluster.migrate_and_wait(task, &nodes[(at + 1) % nodes.len()])?;
         }
     }
@@ -116,23 +132,25 @@ fn check_all_connection_kinds(cluster: &Cluster) -> Result<()> {
     wait_for_report("external, via another node", forwarded)?;
     ensure!(was_long_enough, "the clients finished before the migrations did");
     for task in ["inside-0", "outgoing-0"] {
-        let log = wait::until(&format!("{task} to print its report"), Duration::from_secs(90), || {
-            Ok(Some(cluster.ctl(&["logs", task])?).filter(|log| log.contains('}')))
-        })?;
+        let log =
+            wait::until(&format!("{task} to print its report"), Duration::from_secs(90), || {
+                Ok(Some(cluster.ctl(&["logs", task])?).filter(|log| log.contains('}')))
+            })?;
         check_report(task, &log)?;
     }
     cluster.ctl(&["delete", "inside", "outgoing", "--wait"])?;
     Ok(())
 }
 
-/// Every new connection to a service, internal or external, is served while its tasks migrate, scale and
-/// restart.
+/// Every new connection to a service, internal or external, is served while its tasks migrate,
+/// scale and restart.
 #[test]
 fn new_connections_always_reach_a_ready_task() -> Result<()> {
     with_cluster("reconnect", THREE_NODES, |cluster| {
         cluster.import_binary("dray-talk", IMAGE)?;
         let echo = |replicas: u32| {
-            let manifest = talk_command("echo", &["serve", "7000"], "ports: [{port: 7000, publish: 7000}]");
+            let manifest =
+                talk_command("echo", &["serve", "7000"], "ports: [{port: 7000, publish: 7000}]");
             manifest.replace(
                 "type: service,",
                 &format!("type: service, replicas: {replicas}, update: {{minReady: 1s}},"),
@@ -171,7 +189,10 @@ fn new_connections_always_reach_a_ready_task() -> Result<()> {
             Ok(Some(cluster.ctl(&["logs", "inside-0"])?).filter(|log| log.contains('}')))
         })?;
         check_report("new connections between tasks", &log)?;
-        ensure!(was_long_enough, "the clients finished before the migrations, scaling and restart did");
+        ensure!(
+            was_long_enough,
+            "the clients finished before the migrations, scaling and restart did"
+        );
         cluster.ctl(&["delete", "inside", "--wait"]).map(drop)
     })
 }
@@ -181,8 +202,8 @@ fn shell_in(cluster: &Cluster, task: &str, script: &str) -> Result<String> {
     Ok(cluster.ctl(&["exec", task, "--", "sh", "-c", script])?.trim().to_owned())
 }
 
-/// Fetches `http://<whom>/` from inside the task. Returns the server's hostname, or `nobody` if the request
-/// fails.
+/// Fetches `http://<whom>/` from inside the task. Returns the server's hostname, or `nobody` if the
+/// request fails.
 fn http_get(cluster: &Cluster, task: &str, host: &str) -> Result<String> {
     shell_in(cluster, task, &format!("wget -qO- http://{host}/ || echo nobody"))
 }
@@ -199,7 +220,11 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
             .replace("image: busybox:1", "image: busybox:1\n        user: '65534'");
         cluster.apply(&server)?;
         // The client sends requests continuously, including while agents restart.
-        cluster.apply(&shell("cli", 1, "while sleep 0.1; do wget -qO- http://shop/ || echo nobody; done"))?;
+        cluster.apply(&shell(
+            "cli",
+            1,
+            "while sleep 0.1; do wget -qO- http://shop/ || echo nobody; done",
+        ))?;
         for task in ["shop-0", "shop-1", "cli-0"] {
             cluster.wait_running(task)?;
         }
@@ -213,8 +238,10 @@ fn dns_and_low_ports_work_without_privileges() -> Result<()> {
             ensure!(log == answer, "{name}: {log}");
         }
         let capabilities = shell_in(cluster, "cli-0", "grep CapEff /proc/self/status")?;
-        let bits =
-            u64::from_str_radix(capabilities.split_whitespace().last().context("no capability mask")?, 16)?;
+        let bits = u64::from_str_radix(
+            capabilities.split_whitespace().last().context("no capability mask")?,
+            16,
+        )?;
         ensure!(bits >> 13 & 1 == 0, "root has NET_RAW: {capabilities}");
 
         let unknown = cluster.ctl_refused(&["port-forward", "nobody", "39999:80"], b"")?;
@@ -272,10 +299,14 @@ fn check_network_policy(cluster: &Cluster) -> Result<()> {
     })?;
     let response = http_get(cluster, "other-0", "db")?;
     ensure!(response == "nobody", "other-0 can reach db despite allowFrom: {response}");
-    let connects =
-        |task: &str| shell_in(cluster, task, "nc -w 2 10.77.0.200 9000 </dev/null && echo yes || echo no");
+    let connects = |task: &str| {
+        shell_in(cluster, task, "nc -w 2 10.77.0.200 9000 </dev/null && echo yes || echo no")
+    };
     ensure!(connects("other-0")? == "yes", "other-0 can't reach the external server");
-    ensure!(connects("db-0")? == "no", "db-0 can reach the external server despite its egress policy");
+    ensure!(
+        connects("db-0")? == "no",
+        "db-0 can reach the external server despite its egress policy"
+    );
     Ok(())
 }
 
@@ -298,8 +329,9 @@ fn drain_waits_for_connections_until_interrupted() -> Result<()> {
         std::thread::sleep(Duration::from_secs(2));
         let waits = drain.try_wait()?.is_none();
         kill(Pid::from_raw(i32::try_from(drain.id())?), Signal::SIGINT)?;
-        let ended =
-            wait::until("the drain command to exit", Duration::from_secs(5), || Ok(drain.try_wait()?));
+        let ended = wait::until("the drain command to exit", Duration::from_secs(5), || {
+            Ok(drain.try_wait()?)
+        });
         drain.kill()?;
         drain.wait()?;
         server.kill()?;
@@ -311,11 +343,12 @@ fn drain_waits_for_connections_until_interrupted() -> Result<()> {
 }
 
 /// Script that connects, sends nothing, and prints `gone` when the connection closes.
-const IDLE_CLIENT_SCRIPT: &str =
-    "mkfifo /tmp/nothing; sleep 1000 >/tmp/nothing & nc echo 7000 </tmp/nothing; echo gone; sleep 1000";
+const IDLE_CLIENT_SCRIPT: &str = "mkfifo /tmp/nothing; sleep 1000 >/tmp/nothing & nc echo 7000 \
+                                  </tmp/nothing; echo gone; sleep 1000";
 
-/// If the kernel kept acknowledging packets for a frozen container, a sending client would wait forever for a
-/// response. A client that only receives would wait forever too, unless its connection is closed.
+/// If the kernel kept acknowledging packets for a frozen container, a sending client would wait
+/// forever for a response. A client that only receives would wait forever too, unless its
+/// connection is closed.
 #[test]
 fn clients_of_frozen_task_are_disconnected() -> Result<()> {
     with_cluster("frozen-link", THREE_NODES, |cluster| {
@@ -333,17 +366,20 @@ fn clients_of_frozen_task_are_disconnected() -> Result<()> {
         let other = nodes.iter().find(|node| **node != task.node).context("no second node")?;
         let program = built_binary("dray-talk")?.to_string_lossy().into_owned();
         let to = format!("{}:7000", task.ip);
-        let mut client =
-            cluster.command(&["local", "exec", other, &program, "call", &to, "--seconds", "90"])?.spawn()?;
+        let mut client = cluster
+            .command(&["local", "exec", other, &program, "call", &to, "--seconds", "90"])?
+            .spawn()?;
         cluster.ctl(&["local", "kill", &task.node, "--signal", "STOP"])?;
-        let ended = wait::until("the sending client to be disconnected", Duration::from_secs(55), || {
-            Ok(client.try_wait()?)
-        });
-        let listened = wait::until_ok("the idle client to be disconnected", Duration::from_secs(5), || {
-            let stderr = cluster.ctl(&["logs", &listener.name])?;
-            ensure!(stderr.contains("gone"), "the idle client's log is {stderr:?}");
-            Ok(())
-        });
+        let ended =
+            wait::until("the sending client to be disconnected", Duration::from_secs(55), || {
+                Ok(client.try_wait()?)
+            });
+        let listened =
+            wait::until_ok("the idle client to be disconnected", Duration::from_secs(5), || {
+                let stderr = cluster.ctl(&["logs", &listener.name])?;
+                ensure!(stderr.contains("gone"), "the idle client's log is {stderr:?}");
+                Ok(())
+            });
         cluster.ctl(&["local", "kill", &task.node, "--signal", "CONT"])?;
         if ended.is_err() {
             client.kill()?;

@@ -1,14 +1,15 @@
-//! Operator commands report accurate status and return only when their work is done, and events record who
-//! did what.
+//! Operator commands report accurate status and return only when their work is done, and events
+//! record who did what.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
 use dray_e2e::wait;
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Stdio};
-use std::time::Duration;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -30,8 +31,10 @@ fn commands_report_accurate_status_and_audit_events() -> Result<()> {
 }
 
 fn check_crash_loop_and_delete(cluster: &Cluster) -> Result<()> {
-    let stderr =
-        cluster.ctl_refused(&split_args("apply -f - --wait"), shell("t", 1, "sleep 1; exit 1").as_bytes())?;
+    let stderr = cluster.ctl_refused(
+        &split_args("apply -f - --wait"),
+        shell("t", 1, "sleep 1; exit 1").as_bytes(),
+    )?;
     ensure!(stderr.contains("keeps exiting after it starts"), "{stderr}");
     wait_for_output(cluster, "get tasks", "exited with code 1; retrying in")?;
     let events = ctl(cluster, "get events --for workload/t --since 1h")?;
@@ -42,7 +45,10 @@ fn check_crash_loop_and_delete(cluster: &Cluster) -> Result<()> {
     let stderr = String::from_utf8(cluster.ctl_output(&split_args("delete t web"), b"")?.stderr)?;
     ensure!(stderr.contains("both a workload and an object kind"), "{stderr}");
     ctl(cluster, "delete t")?;
-    ensure!(ctl(cluster, "get workloads -o name")?.trim() == "workload/web", "workload t still exists");
+    ensure!(
+        ctl(cluster, "get workloads -o name")?.trim() == "workload/web",
+        "workload t still exists"
+    );
     Ok(())
 }
 
@@ -66,7 +72,9 @@ fn check_commands_wait_for_thaw(cluster: &Cluster) -> Result<()> {
 }
 
 fn check_failure_names_node(cluster: &Cluster) -> Result<()> {
-    for (node, point) in [("node-1", FaultPoint::SourceDumping), ("node-2", FaultPoint::TargetSealed)] {
+    for (node, point) in
+        [("node-1", FaultPoint::SourceDumping), ("node-2", FaultPoint::TargetSealed)]
+    {
         let _failing = cluster.failpoint(node, point, FaultAction::Fail)?;
         let stderr = cluster.ctl_refused(&split_args("migrate web-0 --wait"), b"")?;
         ensure!(stderr.contains(&format!("was aborted: {node}: ")), "{stderr}");
@@ -83,7 +91,8 @@ fn check_watch_prints_only_json(cluster: &Cluster) -> Result<()> {
     watch.wait()?;
     serde_json::from_str::<serde_json::Value>(&changed?.context("the watch exited early")??)?;
     ensure!(
-        cluster.ctl(&["get", "nodes", "-o", "name", "-l", "disk in (ssd,nvme)"])?.trim() == "node/node-2"
+        cluster.ctl(&["get", "nodes", "-o", "name", "-l", "disk in (ssd,nvme)"])?.trim()
+            == "node/node-2"
     );
     ensure!(ctl(cluster, "get tasks --node node-2 -o name")?.is_empty());
     wait_for_output(cluster, "top nodes", "8Mi/")
@@ -107,7 +116,10 @@ fn check_status_and_events_without_quorum(cluster: &Cluster) -> Result<()> {
     cluster.kill("scheduler-2")?;
     for (line, expected) in [
         ("cluster status", &["1 of 3 schedulers reachable", "are frozen", "nodes 2 of 2"][..]),
-        ("get events --by root", &["Exec", "CopyOut", "Draining", "Labeled", "Deleting", "Imported"]),
+        (
+            "get events --by root",
+            &["Exec", "CopyOut", "Draining", "Labeled", "Deleting", "Imported"],
+        ),
     ] {
         let output = cluster.ctl_output(&split_args(line), b"")?;
         let stdout = String::from_utf8(output.stdout)?;

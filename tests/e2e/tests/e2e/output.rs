@@ -1,18 +1,20 @@
 //! `logs` and `exec` deliver a container's output byte for byte.
 
-use crate::TWO_NODES;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
-use dray_e2e::manifest::shell;
-use dray_e2e::{short_or_full, wait};
 use std::io::{Read, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::shell;
+use dray_e2e::{short_or_full, wait};
+
+use crate::TWO_NODES;
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Script that prints a 6 MB line, left unterminated until `/go` exists, then invalid UTF-8 and terminal
-/// escape sequences, with no final newline.
+/// Script that prints a 6 MB line, left unterminated until `/go` exists, then invalid UTF-8 and
+/// terminal escape sequences, with no final newline.
 const PRINTER_SCRIPT: &str = r"echo step; echo ERROR >&2; sleep 1; printf x; yes ü | head -n 3000000 | tr -d '\n'; touch /begun
     until [ -e /go ]; do sleep 0.1; done; printf '\377\000\n\033[31mred\033]0;title\007'";
 
@@ -31,7 +33,8 @@ fn logs_and_exec_deliver_every_byte() -> Result<()> {
 }
 
 fn check_log_bytes(cluster: &Cluster) -> Result<()> {
-    cluster.apply(&shell("say", 1, PRINTER_SCRIPT).replace("restart: {", "restart: { mode: never,"))?;
+    cluster
+        .apply(&shell("say", 1, PRINTER_SCRIPT).replace("restart: {", "restart: { mode: never,"))?;
     wait::until_ok("the long line", WAIT_TIMEOUT, || {
         cluster.ctl(&["exec", "say-0", "ls", "/begun"]).map(drop)
     })?;
@@ -63,8 +66,12 @@ fn check_log_bytes(cluster: &Cluster) -> Result<()> {
 }
 
 fn check_logs_during_restarts(cluster: &Cluster) -> Result<()> {
-    cluster.apply(&shell("loop", 1, "echo again; exit 1").replace("backoffMax: 2s", "backoffMax: 200ms"))?;
-    wait::until_ok("a restart", WAIT_TIMEOUT, || cluster.ctl(&["logs", "loop-0", "--previous"]).map(drop))?;
+    cluster.apply(
+        &shell("loop", 1, "echo again; exit 1").replace("backoffMax: 2s", "backoffMax: 200ms"),
+    )?;
+    wait::until_ok("a restart", WAIT_TIMEOUT, || {
+        cluster.ctl(&["logs", "loop-0", "--previous"]).map(drop)
+    })?;
     for _ in 0..short_or_full(15, 50) {
         cluster.ctl(&["logs", "loop-0"])?;
         cluster.ctl(&["logs", "loop-0", "--previous"])?;
@@ -73,17 +80,22 @@ fn check_logs_during_restarts(cluster: &Cluster) -> Result<()> {
 }
 
 fn check_execs_hold_no_threads(cluster: &Cluster, node: &str) -> Result<()> {
-    let threads = || anyhow::Ok(std::fs::read_dir(format!("/proc/{}/task", cluster.pid(node)?))?.count());
+    let threads =
+        || anyhow::Ok(std::fs::read_dir(format!("/proc/{}/task", cluster.pid(node)?))?.count());
     let before = threads()?;
     let mut execs = Vec::new();
     for _ in 0..30 {
-        let mut exec = cluster.command(&["exec", "-i", "box-0", "cat"])?.stdin(Stdio::piped()).spawn()?;
+        let mut exec =
+            cluster.command(&["exec", "-i", "box-0", "cat"])?.stdin(Stdio::piped()).spawn()?;
         exec.stdin.as_mut().context("stdin isn't piped")?.write_all(b"x")?;
         exec.stdout.as_mut().context("stdout isn't piped")?.read_exact(&mut [0])?;
         execs.push(exec);
     }
     let with_execs = threads()?;
-    ensure!(with_execs < before + execs.len(), "the agent's thread count grew from {before} to {with_execs}");
+    ensure!(
+        with_execs < before + execs.len(),
+        "the agent's thread count grew from {before} to {with_execs}"
+    );
     execs.iter_mut().try_for_each(|exec| Ok(exec.wait().map(drop)?))
 }
 

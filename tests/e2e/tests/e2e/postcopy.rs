@@ -1,15 +1,18 @@
-//! Post-copy migration: the task resumes on the target before all its memory has arrived. Either every page
-//! arrives, or the task is restarted with a reason. The task never runs with corrupt memory.
+//! Post-copy migration: the task resumes on the target before all its memory has arrived. Either
+//! every page arrives, or the task is restarted with a reason. The task never runs with corrupt
+//! memory.
 
-use crate::THREE_NODES;
-use crate::precopy::{LoadFixture, MigrationSide, expect_phase};
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::link::BandwidthLimit;
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::THREE_NODES;
+use crate::precopy::{LoadFixture, MigrationSide, expect_phase};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Load arguments: dirty 60 MB/s within 32 of 40 MiB.
@@ -17,16 +20,16 @@ const BUSY_LOAD: [&str; 4] = ["--mib=40", "--hot-mib=32", "--rate=60", "--thread
 const POSTCOPY_ON_TIMEOUT_POLICY: &str =
     "{ mode: precopy, timeout: 10s, downtimeBudget: 50ms, onTimeout: postcopy }";
 const POSTCOPY_POLICY: &str = "{ mode: postcopy, timeout: 90s, downtimeBudget: 50ms }";
-/// Link bandwidth below the task's dirty rate, and low enough that fetching the remaining pages takes
-/// seconds.
+/// Link bandwidth below the task's dirty rate, and low enough that fetching the remaining pages
+/// takes seconds.
 const SLOW_LINK_RATE: &str = "60mbit";
 
 fn entered(migration: &Migration, phase: &str) -> bool {
     migration.history.iter().any(|time| time.phase == phase)
 }
 
-/// Starts a migration, and waits until the task runs on the target while some of its memory is still on the
-/// source.
+/// Starts a migration, and waits until the task runs on the target while some of its memory is
+/// still on the source.
 fn migrate_until_resumed(cluster: &Cluster, scene: &LoadFixture) -> Result<String> {
     let name = scene.start_migration(cluster)?;
     wait::until("the task to resume on the target", WAIT_TIMEOUT, || {
@@ -79,7 +82,8 @@ fn transient_source_failure_loses_no_memory() -> Result<()> {
     with_cluster("postcopy-busy", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_POLICY)?;
         let slow = BandwidthLimit::all(cluster, SLOW_LINK_RATE)?;
-        let failing = cluster.failpoint(&scene.source, FaultPoint::SourceServingPages, FaultAction::Fail)?;
+        let failing =
+            cluster.failpoint(&scene.source, FaultPoint::SourceServingPages, FaultAction::Fail)?;
         let name = migrate_until_resumed(cluster, &scene)?;
         failing.wait_reached()?;
         let migration = scene.check_outcome(cluster, &name)?;
@@ -89,7 +93,8 @@ fn transient_source_failure_loses_no_memory() -> Result<()> {
     })
 }
 
-/// Kills and restarts the agent on `side` during post-copy, and checks that the migration completes.
+/// Kills and restarts the agent on `side` during post-copy, and checks that the migration
+/// completes.
 fn agent_killed(side: MigrationSide) -> Result<()> {
     with_cluster("postcopy-killed", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &BUSY_LOAD, POSTCOPY_POLICY)?;

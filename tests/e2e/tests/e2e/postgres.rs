@@ -1,13 +1,16 @@
-//! PostgreSQL on a volume: committed transactions survive manifest edits, outages, and the loss of the node.
+//! PostgreSQL on a volume: committed transactions survive manifest edits, outages, and the loss of
+//! the node.
 
-use crate::{THREE_NODES, TWO_NODES};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::app_fixture::{AppFixture, CLIENT_TASK};
 use dray_e2e::cluster::{Cluster, repository, with_cluster};
 use dray_e2e::manifest::without_min_ready;
 use dray_e2e::postgres::{check_files, init_pgbench, query_totals};
 use dray_e2e::{short_or_full, wait};
-use std::time::{Duration, Instant};
+
+use crate::{THREE_NODES, TWO_NODES};
 
 const TASK: &str = "postgres-0";
 /// Long enough for PostgreSQL to start and replay its write-ahead log.
@@ -33,16 +36,20 @@ fn pgbench_script(stage: &AppFixture<'_>) -> Result<u64> {
 /// Checks that the database is consistent and has exactly `promised` transactions.
 fn check_transactions(stage: &AppFixture<'_>, committed: u64, after: &str) -> Result<()> {
     let books = query_totals(stage)?;
-    let is_right = books.balances_match && books.checksum_failures == 0 && books.transactions == committed;
+    let is_right =
+        books.balances_match && books.checksum_failures == 0 && books.transactions == committed;
     ensure!(
         is_right,
-        "after {after}: expected a consistent database with {committed} transactions, got {books:?}"
+        "after {after}: expected a consistent database with {committed} transactions, got \
+         {books:?}"
     );
     Ok(())
 }
 
 fn apply(cluster: &Cluster, manifest: &str) -> Result<()> {
-    cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "60s"], manifest.as_bytes()).map(drop)
+    cluster
+        .ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "60s"], manifest.as_bytes())
+        .map(drop)
 }
 
 #[test]
@@ -57,8 +64,11 @@ fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
             let grace = format!("terminationGracePeriod: {}s", 30 + edit);
             let memory = format!("memory: {}Mi", 512 + edit);
             let zone = format!("env: [{{ name: TZ, value: 'UTC+{edit}' }}]\n        user:");
-            let edits =
-                [("terminationGracePeriod: 30s", &*grace), ("memory: 512Mi", &*memory), ("user:", &*zone)];
+            let edits = [
+                ("terminationGracePeriod: 30s", &*grace),
+                ("memory: 512Mi", &*memory),
+                ("user:", &*zone),
+            ];
             // Two out of three edits change only fields that can be applied to a running container.
             let edits = if edit % 3 == 0 { &edits[..] } else { &edits[..2] };
             apply(cluster, &manifest(edits)?)?;
@@ -66,7 +76,15 @@ fn commits_survive_edits_and_scale_to_zero() -> Result<()> {
             check_transactions(&stage, committed, &format!("edit {edit}"))?;
         }
         for replicas in ["0", "1"] {
-            cluster.ctl(&["scale", "postgres", "--replicas", replicas, "--wait", "--timeout", "60s"])?;
+            cluster.ctl(&[
+                "scale",
+                "postgres",
+                "--replicas",
+                replicas,
+                "--wait",
+                "--timeout",
+                "60s",
+            ])?;
         }
         committed += pgbench_script(&stage)?;
         check_transactions(&stage, committed, "scaling to zero and back")?;
@@ -96,12 +114,18 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
             committed += pgbench_script(&stage)?;
             std::thread::sleep(short_or_full(Duration::from_secs(3), Duration::ZERO));
         }
-        ensure!(cluster.task(TASK)?.phase == "unknown", "the schedulers didn't detect the partition");
+        ensure!(
+            cluster.task(TASK)?.phase == "unknown",
+            "the schedulers didn't detect the partition"
+        );
         cluster.set_partitioned(&before.node, false)?;
         let after = wait::until("the task's node to reconnect", WAIT_TIMEOUT, || {
             Ok(Some(cluster.wait_running(TASK)?))
         })?;
-        ensure!((after.epoch, after.restarts) == (before.epoch, 0), "the task was restarted: {after:?}");
+        ensure!(
+            (after.epoch, after.restarts) == (before.epoch, 0),
+            "the task was restarted: {after:?}"
+        );
         committed += pgbench_script(&stage)?;
         check_transactions(&stage, committed, "a minute without schedulers")
     })
@@ -111,7 +135,8 @@ fn keeps_serving_while_node_is_cut_off() -> Result<()> {
 fn fails_over_to_volume_replica_on_node_loss() -> Result<()> {
     with_cluster("postgres-copied", THREE_NODES, |cluster| {
         cluster.import("postgres")?;
-        let replicated_at = ("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
+        let replicated_at =
+            ("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         apply(cluster, &(manifest(&[replicated_at])? + "  onNodeLoss: restart\n  lease: 0s\n"))?;
         let stage = AppFixture::for_task(cluster, TASK, "postgres")?;
         init_pgbench(&stage, 1)?;

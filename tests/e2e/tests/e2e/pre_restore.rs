@@ -12,7 +12,9 @@ use dray_e2e::view::Migration;
 use dray_e2e::{migration_count, process, wait};
 use dray_migration::dirty::DirtyTracking;
 
-use crate::hidden_state::{TASK, resume, script_manifest, wait_for_step, with_manifest, with_script};
+use crate::hidden_state::{
+    TASK, resume, script_manifest, wait_for_step, with_manifest, with_script,
+};
 use crate::migration::{RedisFixture, expect_phase};
 use crate::{THREE_NODES, TWO_NODES};
 
@@ -184,8 +186,9 @@ fn relatives_survive() -> Result<()> {
 #[test]
 fn vdso_can_be_replaced_repeatedly() -> Result<()> {
     with_script("pre-vdso", include_str!("pre_restore/clock.py"), |cluster| {
-        let differ =
-            |node: &String| cluster.failpoint(node, FaultPoint::SourceComparingVdso, FaultAction::Fail);
+        let differ = |node: &String| {
+            cluster.failpoint(node, FaultPoint::SourceComparingVdso, FaultAction::Fail)
+        };
         let failpoints = cluster.node_names().iter().map(differ).collect::<Result<Vec<_>>>()?;
         migrate_and_verify(cluster, 2)?;
         drop(failpoints);
@@ -300,7 +303,10 @@ fn criu_takes_over_at_any_point() -> Result<()> {
 
         // The target fails in the freeze, so the next attempt avoids that.
         let failing = cluster.failpoint(&home, FaultPoint::TargetJoining, FaultAction::Fail)?;
-        expect_phase(&cluster.wait_for_migration(&cluster.migrate_with(TASK, &home, &AUTO)?)?, "aborted")?;
+        expect_phase(
+            &cluster.wait_for_migration(&cluster.migrate_with(TASK, &home, &AUTO)?)?,
+            "aborted",
+        )?;
         drop(failing);
         expect_criu(cluster, &cluster.migrate_with(TASK, &home, &AUTO)?, "aborted")?;
 
@@ -334,12 +340,14 @@ pause('ready')
     with_script("pre-thawed", SCRIPT, |cluster| {
         wait_for_step(cluster, "ready")?;
         let home = cluster.task(TASK)?.node;
-        let converged = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let converged =
+            cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
         let flags = ["--engine=auto", "--max-downtime=5m"];
         let name = cluster.migrate_with(TASK, &other_node(cluster, &home)?, &flags)?;
         converged.wait_reached()?;
 
-        let starting_over = cluster.failpoint(&home, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        let starting_over =
+            cluster.failpoint(&home, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         drop(converged);
         starting_over.wait_reached()?;
         let migrations = cluster.migrations()?;
@@ -353,7 +361,8 @@ pause('ready')
 #[test]
 fn state_that_a_copy_would_lack_is_refused() -> Result<()> {
     let more = r#""user":"0","ulimits":{"nofile":256},"tmpfs":[{"mountPath":"/app/cache"}]"#;
-    let manifest = script_manifest(include_str!("pre_restore/refused.py")).replace(r#""user":"0""#, more);
+    let manifest =
+        script_manifest(include_str!("pre_restore/refused.py")).replace(r#""user":"0""#, more);
 
     with_manifest("pre-refused", &manifest, |cluster| {
         for reason in [
@@ -372,13 +381,15 @@ fn state_that_a_copy_would_lack_is_refused() -> Result<()> {
         }
 
         wait_for_step(cluster, "exited listener")?;
-        let refusal = cluster.ctl_refused(&["migrate", TASK, "--wait", "--engine=prerestore"], b"")?;
+        let refusal =
+            cluster.ctl_refused(&["migrate", TASK, "--wait", "--engine=prerestore"], b"")?;
         ensure!(refusal.contains("Unix connection"), "{refusal}");
         resume(cluster)?;
 
         // The next migration remembers what only a freeze finds, whatever happens in between.
         wait_for_step(cluster, "exited client")?;
-        let refusal = cluster.ctl_refused(&["migrate", TASK, "--wait", "--engine=prerestore"], b"")?;
+        let refusal =
+            cluster.ctl_refused(&["migrate", TASK, "--wait", "--engine=prerestore"], b"")?;
         ensure!(refusal.contains("Unix connection"), "{refusal}");
         dray_e2e::side_effects::take_and_delete_checkpoint(cluster, TASK)?;
 
@@ -396,14 +407,19 @@ fn criu_takes_over_if_threads_could_not_be_stopped() -> Result<()> {
         wait_for_step(cluster, "ready")?;
         let home = cluster.task(TASK)?.node;
         let away = other_node(cluster, &home)?;
-        let pid = cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
+        let pid =
+            cluster.processes_of(TASK)?.into_values().flatten().next().context("no process")?;
 
         let pause = cluster.failpoint(&home, FaultPoint::SourceConverged, FaultAction::Pause)?;
         let name = cluster.migrate_with(TASK, &away, &AUTO)?;
         pause.wait_reached()?;
-        let mut tracer =
-            Command::new("perl").args(["-e", TRACER, &pid.to_string()]).stdin(Stdio::piped()).spawn()?;
-        wait::until("the tracer", Duration::from_secs(30), || Ok(process::is_traced(pid).then_some(())))?;
+        let mut tracer = Command::new("perl")
+            .args(["-e", TRACER, &pid.to_string()])
+            .stdin(Stdio::piped())
+            .spawn()?;
+        wait::until("the tracer", Duration::from_secs(30), || {
+            Ok(process::is_traced(pid).then_some(()))
+        })?;
         drop(pause);
         expect_phase(&cluster.wait_for_migration(&name)?, "aborted")?;
         tracer.wait()?;
@@ -429,15 +445,16 @@ fn groups_are_pre_restored_and_checkpoints_are_not() -> Result<()> {
         cluster.ctl(&["exec", "redis-0", "--", "redis-cli", "set", "key", "kept"])?;
         cluster.ctl(&["checkpoint", "create", "redis-0", "--name", "saved"])?;
         cluster.ctl(&["checkpoint", "restore", "saved", "--wait"])?;
-        cluster.wait_for_output(&["exec", "redis-0", "--", "redis-cli", "get", "key"], "kept").map(drop)
+        cluster
+            .wait_for_output(&["exec", "redis-0", "--", "redis-cli", "get", "key"], "kept")
+            .map(drop)
     })
 }
 
 #[test]
 fn frozen_group_does_not_wait_for_a_fallback() -> Result<()> {
     /// Only the freeze finds a large unread datagram.
-    const SCRIPT: &str =
-        "pair = socket.socketpair(type=socket.SOCK_DGRAM); pair[0].send(bytes(99999)); pause('ready')\n";
+    const SCRIPT: &str = "pair = socket.socketpair(type=socket.SOCK_DGRAM); pair[0].send(bytes(99999)); pause('ready')\n";
     let manifest = script_manifest(SCRIPT).replace("type: service", "replicas: 2");
 
     with_cluster("pre-group", TWO_NODES, |cluster| {
@@ -460,16 +477,21 @@ fn failures_leave_the_task_intact() -> Result<()> {
     with_cluster("pre-failures", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
 
-        for point in [FaultPoint::TargetBuilding, FaultPoint::SourceDumping, FaultPoint::TargetRestoring] {
+        for point in
+            [FaultPoint::TargetBuilding, FaultPoint::SourceDumping, FaultPoint::TargetRestoring]
+        {
             let _failing = cluster.failpoint(node_of(&scene, point), point, FaultAction::Fail)?;
 
             let name = cluster.migrate_with("redis-0", &scene.target, &VERIFIED)?;
-            expect_outcome(cluster, &scene, &name, "aborted").with_context(|| format!("{point:?}"))?;
+            expect_outcome(cluster, &scene, &name, "aborted")
+                .with_context(|| format!("{point:?}"))?;
         }
 
         // The freeze can only lose a page that has changed since the last round.
-        let losing = cluster.failpoint(&scene.source, FaultPoint::SourceTrackingPages, FaultAction::Fail)?;
-        let pause = cluster.failpoint(&scene.source, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let losing =
+            cluster.failpoint(&scene.source, FaultPoint::SourceTrackingPages, FaultAction::Fail)?;
+        let pause =
+            cluster.failpoint(&scene.source, FaultPoint::SourceConverged, FaultAction::Pause)?;
         let name = cluster.migrate_with("redis-0", &scene.target, &VERIFIED)?;
         pause.wait_reached()?;
         scene.client.wait_for_progress(Duration::from_secs(30))?;
@@ -482,7 +504,8 @@ fn failures_leave_the_task_intact() -> Result<()> {
                 let shims = cluster.shims_of(&scene.target, "redis-0")?;
                 shims.into_iter().try_for_each(process::kill_and_wait)
             })?;
-            expect_outcome(cluster, &scene, &name, "aborted").with_context(|| format!("{point:?}"))?;
+            expect_outcome(cluster, &scene, &name, "aborted")
+                .with_context(|| format!("{point:?}"))?;
         }
 
         let name = cluster.migrate_with("redis-0", &scene.target, &PRE_RESTORE)?;

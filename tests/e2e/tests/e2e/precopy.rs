@@ -1,7 +1,8 @@
-//! Pre-copy migration: memory and files are copied while the task runs. Whatever fails, the task runs exactly
-//! once, its data is intact, and its CPU quota is restored.
+//! Pre-copy migration: memory and files are copied while the task runs. Whatever fails, the task
+//! runs exactly once, its data is intact, and its CPU quota is restored.
 
-use crate::{QUORUM, THREE_NODES};
+use std::time::Duration;
+
 use anyhow::{Context, Result, bail, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint, Partition};
@@ -10,19 +11,20 @@ use dray_e2e::load::LoadClient;
 use dray_e2e::manifest::load;
 use dray_e2e::view::{Migration, Task};
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::{QUORUM, THREE_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const MIGRATION_QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Load arguments: dirty 30 MB/s within 32 of 128 MiB, and write files.
 const BUSY_LOAD: [&str; 4] = ["--mib=128", "--hot-mib=32", "--rate=30", "--files=/var/load"];
-/// Load arguments: dirty 10 MB/s within 8 of 32 MiB, and write files. For failure tests, which need little
-/// memory to copy.
+/// Load arguments: dirty 10 MB/s within 8 of 32 MiB, and write files. For failure tests, which need
+/// little memory to copy.
 const LIGHT_LOAD: [&str; 4] = ["--mib=32", "--hot-mib=8", "--rate=10", "--files=/var/load"];
 const MIGRATION_POLICY: &str = "{ mode: precopy, timeout: 40s, downtimeBudget: 200ms }";
 
-/// Test fixture: a load task on the source node, a target node, and clients on the target and on a third
-/// node.
+/// Test fixture: a load task on the source node, a target node, and clients on the target and on a
+/// third node.
 pub(crate) struct LoadFixture {
     pub(crate) source: String,
     pub(crate) target: String,
@@ -33,16 +35,29 @@ pub(crate) struct LoadFixture {
 }
 
 impl LoadFixture {
-    pub(crate) fn start(cluster: &Cluster, arguments: &[&str], policy: &str) -> Result<LoadFixture> {
+    pub(crate) fn start(
+        cluster: &Cluster,
+        arguments: &[&str],
+        policy: &str,
+    ) -> Result<LoadFixture> {
         cluster.import_load()?;
         cluster.apply(&load("load", 1, arguments, 320, policy))?;
         let before = cluster.wait_running("load-0")?;
         let source = before.node.clone();
-        let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != source).collect();
-        let [target, watcher] = others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
+        let others: Vec<String> =
+            cluster.node_names().into_iter().filter(|node| *node != source).collect();
+        let [target, watcher] =
+            others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
         let (load, counting) =
             (cluster.load_client("load-0", &target)?, cluster.start_counter("load-0", &watcher)?);
-        Ok(LoadFixture { source, target, quota: cluster.cpu_quota("load-0")?, before, load, counting })
+        Ok(LoadFixture {
+            source,
+            target,
+            quota: cluster.cpu_quota("load-0")?,
+            before,
+            load,
+            counting,
+        })
     }
 
     pub(crate) fn node(&self, side: MigrationSide) -> &str {
@@ -56,8 +71,8 @@ impl LoadFixture {
         cluster.migrate("load-0", &self.target)
     }
 
-    /// Waits for the migration to finish. Checks that the task runs exactly once on the node that the final
-    /// phase implies, without a restart, and with its data and CPU quota intact.
+    /// Waits for the migration to finish. Checks that the task runs exactly once on the node that
+    /// the final phase implies, without a restart, and with its data and CPU quota intact.
     pub(crate) fn check_outcome(&mut self, cluster: &Cluster, name: &str) -> Result<Migration> {
         let migration = cluster.wait_for_migration(name)?;
         self.counting.wait_for_progress(WAIT_TIMEOUT)?;
@@ -97,7 +112,13 @@ pub(crate) enum MigrationSide {
 }
 
 pub(crate) fn expect_phase(migration: &Migration, phase: &str) -> Result<()> {
-    ensure!(migration.phase == phase, "{} {}: {}", migration.name, migration.phase, migration.failure);
+    ensure!(
+        migration.phase == phase,
+        "{} {}: {}",
+        migration.name,
+        migration.phase,
+        migration.failure
+    );
     Ok(())
 }
 
@@ -143,7 +164,10 @@ fn memory_uses_parallel_streams() -> Result<()> {
             migration.bytes
         );
         let log = cluster.log(&scene.source)?;
-        ensure!(log.contains("opened parallel memory stream"), "the migration used only one connection");
+        ensure!(
+            log.contains("opened parallel memory stream"),
+            "the migration used only one connection"
+        );
         for target in [scene.source.clone(), scene.target.clone()] {
             cluster.migrate_and_wait("load-0", &target)?;
             scene.load.check().with_context(|| format!("on {target}"))?;
@@ -185,9 +209,11 @@ fn agent_killed_during_precopy() -> Result<()> {
             cluster.kill(scene.node(side))?;
             drop(held);
             cluster.up()?;
-            let migration =
-                scene.check_outcome(cluster, &name).with_context(|| format!("{side:?} at {point:?}"))?;
-            expect_phase(&migration, "aborted").with_context(|| format!("{side:?} at {point:?}"))?;
+            let migration = scene
+                .check_outcome(cluster, &name)
+                .with_context(|| format!("{side:?} at {point:?}"))?;
+            expect_phase(&migration, "aborted")
+                .with_context(|| format!("{side:?} at {point:?}"))?;
         }
         cluster
             .migrate_and_wait("load-0", &scene.target)
@@ -204,7 +230,9 @@ fn source_agent_killed_after_dump() -> Result<()> {
         let migration =
             agent_killed_at(cluster, &mut scene, MigrationSide::Source, FaultPoint::SourceFrozen)?;
         expect_phase(&migration, "aborted")?;
-        cluster.migrate_and_wait("load-0", &scene.target).context("failed to retry the migration")?;
+        cluster
+            .migrate_and_wait("load-0", &scene.target)
+            .context("failed to retry the migration")?;
         scene.load.check()?;
         scene.finish()
     })
@@ -214,10 +242,16 @@ fn source_agent_killed_after_dump() -> Result<()> {
 fn target_agent_killed_after_restore() -> Result<()> {
     with_criu("killed-restored", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
-        let migration =
-            agent_killed_at(cluster, &mut scene, MigrationSide::Target, FaultPoint::TargetRestored)?;
+        let migration = agent_killed_at(
+            cluster,
+            &mut scene,
+            MigrationSide::Target,
+            FaultPoint::TargetRestored,
+        )?;
         if migration.phase == "aborted" {
-            cluster.migrate_and_wait("load-0", &scene.target).context("failed to retry the migration")?;
+            cluster
+                .migrate_and_wait("load-0", &scene.target)
+                .context("failed to retry the migration")?;
             scene.load.check()?;
         }
         scene.finish()
@@ -241,7 +275,8 @@ fn target_agent_killed_while_filling_memory() -> Result<()> {
 fn leader_killed_during_precopy() -> Result<()> {
     with_cluster("leader-copying", QUORUM, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
-        let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         let name = scene.start_migration(cluster)?;
         held.wait_reached()?;
         let leader = cluster.leader()?;
@@ -257,8 +292,10 @@ fn leader_killed_during_precopy() -> Result<()> {
 #[test]
 fn network_partition_during_precopy() -> Result<()> {
     with_cluster("cut-copying", THREE_NODES, |cluster| {
-        let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, &MIGRATION_POLICY.replace("40s", "8s"))?;
-        let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        let mut scene =
+            LoadFixture::start(cluster, &LIGHT_LOAD, &MIGRATION_POLICY.replace("40s", "8s"))?;
+        let held =
+            cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         let name = scene.start_migration(cluster)?;
         held.wait_reached()?;
         // The partition would also cut off the client on the target, so reconnect from the source.
@@ -271,7 +308,9 @@ fn network_partition_during_precopy() -> Result<()> {
         cluster
             .apply(&load("load", 1, &LIGHT_LOAD, 320, MIGRATION_POLICY))
             .context("failed to raise the migration timeout")?;
-        cluster.migrate_and_wait("load-0", &scene.target).context("failed to retry the migration")?;
+        cluster
+            .migrate_and_wait("load-0", &scene.target)
+            .context("failed to retry the migration")?;
         scene.load.check()?;
         scene.finish()
     })
@@ -292,7 +331,8 @@ fn failed_step_rolls_back() -> Result<()> {
         ] {
             let failing = cluster.failpoint(scene.node(side), point, FaultAction::Fail)?;
             let name = scene.start_migration(cluster)?;
-            let migration = scene.check_outcome(cluster, &name).with_context(|| format!("{point:?}"))?;
+            let migration =
+                scene.check_outcome(cluster, &name).with_context(|| format!("{point:?}"))?;
             failing.wait_reached().with_context(|| format!("{point:?}"))?;
             expect_phase(&migration, "aborted").with_context(|| format!("{point:?}"))?;
             ensure!(migration.failure.contains("failpoint"), "{point:?}: {:?}", migration.failure);
@@ -309,7 +349,8 @@ fn failed_step_rolls_back() -> Result<()> {
 fn cancel_during_precopy() -> Result<()> {
     with_cluster("cancelled", THREE_NODES, |cluster| {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
-        let held = cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.source, FaultPoint::SourcePreCopy, FaultAction::Pause)?;
         let name = scene.start_migration(cluster)?;
         held.wait_reached()?;
         cluster.ctl(&["cancel", &name])?;
@@ -328,8 +369,12 @@ fn high_dirty_rate_throttles_task() -> Result<()> {
     with_cluster("throttled", THREE_NODES, |cluster| {
         let policy = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 20Mi }";
         let mut scene = LoadFixture::start(cluster, &NON_CONVERGING_LOAD, policy)?;
-        let migration =
-            agent_killed_at(cluster, &mut scene, MigrationSide::Source, FaultPoint::SourceThrottled)?;
+        let migration = agent_killed_at(
+            cluster,
+            &mut scene,
+            MigrationSide::Source,
+            FaultPoint::SourceThrottled,
+        )?;
         expect_phase(&migration, "aborted")
             .context("the source agent was killed while the task was throttled")?;
         let name = scene.start_migration(cluster)?;
@@ -354,13 +399,20 @@ fn high_dirty_rate_throttles_task() -> Result<()> {
 #[test]
 fn timeout_cancels_or_forces_migration() -> Result<()> {
     with_cluster("timeouts", THREE_NODES, |cluster| {
-        let never = "{ mode: precopy, timeout: 4s, downtimeBudget: 1ms, bandwidth: 1Mi, onTimeout: cancel }";
+        let never = "{ mode: precopy, timeout: 4s, downtimeBudget: 1ms, bandwidth: 1Mi, \
+                     onTimeout: cancel }";
         let mut scene = LoadFixture::start(cluster, &NON_CONVERGING_LOAD, never)?;
         let name = scene.start_migration(cluster)?;
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "aborted")?;
         ensure!(migration.failure.contains("most of it is for memory: "), "{}", migration.failure);
-        cluster.apply(&load("load", 1, &NON_CONVERGING_LOAD, 320, &never.replace("cancel", "force")))?;
+        cluster.apply(&load(
+            "load",
+            1,
+            &NON_CONVERGING_LOAD,
+            320,
+            &never.replace("cancel", "force"),
+        ))?;
         let name = scene.start_migration(cluster)?;
         let migration = scene.check_outcome(cluster, &name)?;
         expect_phase(&migration, "cleaned")?;
@@ -379,7 +431,8 @@ fn heavy_file_writes_time_out_or_throttle() -> Result<()> {
         let mut scene = LoadFixture::start(cluster, &FILE_HEAVY_LOAD, never)?;
         let name = scene.start_migration(cluster)?;
         let migration = scene.check_outcome(cluster, &name)?;
-        expect_phase(&migration, "aborted").context("the first pre-copy round should exceed the timeout")?;
+        expect_phase(&migration, "aborted")
+            .context("the first pre-copy round should exceed the timeout")?;
         ensure!(migration.failure.contains("most of it is for files: "), "{}", migration.failure);
         // The bandwidth limit is below the task's write rate, even on a busy machine.
         let slowly = "{ mode: precopy, timeout: 60s, downtimeBudget: 500ms, bandwidth: 8Mi }";
@@ -404,14 +457,29 @@ fn migration_group_is_atomic() -> Result<()> {
             MIGRATION_POLICY.replace("precopy", "auto").as_str(),
         ))?;
         let tasks = [cluster.wait_running("load-0")?, cluster.wait_running("load-1")?];
-        let free = cluster.node_names().into_iter().find(|node| tasks.iter().all(|task| task.node != *node));
+        let free = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| tasks.iter().all(|task| task.node != *node));
         let target = free.context("no node without tasks")?;
-        let mut clients = [cluster.load_client("load-0", &target)?, cluster.load_client("load-1", &target)?];
+        let mut clients =
+            [cluster.load_client("load-0", &target)?, cluster.load_client("load-1", &target)?];
         for (client, peer) in clients.iter_mut().zip(tasks.iter().rev()) {
-            let reply = client.request(&format!("talk {}:{}", peer.ip, dray_e2e::load::TCP_ECHO_PORT))?;
+            let reply =
+                client.request(&format!("talk {}:{}", peer.ip, dray_e2e::load::TCP_ECHO_PORT))?;
             ensure!(reply == "ok", "{reply}");
         }
-        let group = ["migrate", "load-0", "load-1", "--group", "--to", &target, "--wait", "--timeout", "60s"];
+        let group = [
+            "migrate",
+            "load-0",
+            "load-1",
+            "--group",
+            "--to",
+            &target,
+            "--wait",
+            "--timeout",
+            "60s",
+        ];
         let failing = cluster.failpoint(&target, FaultPoint::TargetRestored, FaultAction::Fail)?;
         let output = cluster.ctl_output(&group, b"")?;
         ensure!(!output.status.success(), "the group migrated despite the failpoint: {output:?}");
@@ -419,7 +487,10 @@ fn migration_group_is_atomic() -> Result<()> {
         drop(failing);
         for before in &tasks {
             let after = cluster.wait_running(&before.name)?;
-            ensure!(after.node == before.node && after.epoch == before.epoch, "{before:?} became {after:?}");
+            ensure!(
+                after.node == before.node && after.epoch == before.epoch,
+                "{before:?} became {after:?}"
+            );
         }
         clients
             .iter_mut()
@@ -443,12 +514,18 @@ fn dry_run_has_no_side_effects() -> Result<()> {
         let mut scene = LoadFixture::start(cluster, &LIGHT_LOAD, MIGRATION_POLICY)?;
         let snapshot = || -> Result<_> {
             let pids = cluster.processes_of("load-0")?;
-            Ok((cluster.task("load-0")?, cluster.migrations()?.len(), pids, cluster.cpu_quota("load-0")?))
+            Ok((
+                cluster.task("load-0")?,
+                cluster.migrations()?.len(),
+                pids,
+                cluster.cpu_quota("load-0")?,
+            ))
         };
         let before = snapshot()?;
         let text = cluster.ctl(&["migrate", "load-0", "--to", &scene.target, "--dry-run"])?;
         ensure!(
-            text.contains(&scene.target) && !text.contains("failed to check the task's requirements"),
+            text.contains(&scene.target)
+                && !text.contains("failed to check the task's requirements"),
             "{text}"
         );
         let cut = Partition::between(cluster, &scene.source, &scene.target)?;
@@ -459,9 +536,13 @@ fn dry_run_has_no_side_effects() -> Result<()> {
         scene.load.check()?;
         cluster.audit()?;
         let waiting = cluster.connect_tcp("load-0", dray_e2e::load::BACKLOG_PORT, &scene.target)?;
-        let output = cluster.ctl_output(&["migrate", "load-0", "--to", &scene.target, "--dry-run"], b"")?;
+        let output =
+            cluster.ctl_output(&["migrate", "load-0", "--to", &scene.target, "--dry-run"], b"")?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        ensure!(text.contains("is not accepting 1 pending connections"), "{text:?} doesn't name the blocker");
+        ensure!(
+            text.contains("is not accepting 1 pending connections"),
+            "{text:?} doesn't name the blocker"
+        );
         drop(waiting);
         scene.finish()
     })
@@ -488,7 +569,10 @@ fn excess_migrations_are_queued() -> Result<()> {
             let in_progress =
                 |m: &&Migration| !["requested", "resumed", "cleaned"].contains(&m.phase.as_str());
             most = most.max(all.iter().filter(in_progress).count());
-            ensure!(all.iter().all(Migration::is_finished), "some migrations are still in progress");
+            ensure!(
+                all.iter().all(Migration::is_finished),
+                "some migrations are still in progress"
+            );
             Ok(())
         })?;
         for migration in cluster.migrations()?.iter() {

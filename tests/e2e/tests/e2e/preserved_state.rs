@@ -1,30 +1,39 @@
 //! Migration preserves a container's memory, files, sockets and connections.
 
-use crate::THREE_NODES;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::load::{BACKLOG_PORT, LoadClient, TCP_ECHO_PORT, UDP_ECHO_PORT};
 use dray_e2e::manifest::{load, shell};
 use dray_e2e::{short_or_full, wait};
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
-use std::time::Duration;
+
+use crate::THREE_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Migration policy that forces completion on timeout: a slow machine lengthens the freeze instead of failing
-/// the test.
+/// Migration policy that forces completion on timeout: a slow machine lengthens the freeze instead
+/// of failing the test.
 const MIGRATION_POLICY: &str = "{ timeout: 30s, onTimeout: force }";
 
 /// Returns the task's current node, the migration target, and the node that its clients run on.
 fn pick_nodes(cluster: &Cluster, task: &str) -> Result<[String; 3]> {
     let home = cluster.wait_running(task)?.node;
-    let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
-    let [away, watcher] = others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
+    let others: Vec<String> =
+        cluster.node_names().into_iter().filter(|node| *node != home).collect();
+    let [away, watcher] =
+        others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
     Ok([home, away, watcher])
 }
 
 /// Migrates the task, verifies all its state, and waits until it writes again.
-fn migrate_and_verify(cluster: &Cluster, client: &mut LoadClient, task: &str, target: &str) -> Result<()> {
+fn migrate_and_verify(
+    cluster: &Cluster,
+    client: &mut LoadClient,
+    task: &str,
+    target: &str,
+) -> Result<()> {
     let before = client.writes()?;
     cluster.migrate_and_wait(task, target)?;
     client.check().with_context(|| format!("state check failed after migrating to {target}"))?;
@@ -79,8 +88,8 @@ impl EchoClients {
         Ok(EchoClients { lines, datagrams: cluster.connect_udp(to, from)? })
     }
 
-    /// Checks that the TCP stream is echoed completely and in order, and that a datagram is echoed, retrying
-    /// if it is lost.
+    /// Checks that the TCP stream is echoed completely and in order, and that a datagram is echoed,
+    /// retrying if it is lost.
     fn check_echo(&mut self, text: &str) -> Result<()> {
         let bytes = text.repeat(50_000 / text.len()).into_bytes();
         self.lines.write_all(&bytes).context("failed to send")?;
@@ -133,7 +142,11 @@ fn short_lived_connections_see_no_reset() -> Result<()> {
             let before = dialling.connections();
             cluster.migrate_and_wait("load-0", target)?;
             wait::until_ok("the clients to make progress", WAIT_TIMEOUT, || {
-                ensure!(dialling.connections() > before + 100, "{} calls", dialling.connections() - before);
+                ensure!(
+                    dialling.connections() > before + 100,
+                    "{} calls",
+                    dialling.connections() - before
+                );
                 Ok(())
             })?;
         }
@@ -150,8 +163,9 @@ fn unaccepted_connections_abort_migration_and_survive() -> Result<()> {
         cluster.apply(&load("load", 1, &["--mib=16"], 128, MIGRATION_POLICY))?;
         let [_, away, watcher] = pick_nodes(cluster, "load-0")?;
         let mut client = cluster.load_client("load-0", &watcher)?;
-        let waiting: Vec<TcpStream> =
-            (0..3).map(|_| cluster.connect_tcp("load-0", BACKLOG_PORT, &watcher)).collect::<Result<_>>()?;
+        let waiting: Vec<TcpStream> = (0..3)
+            .map(|_| cluster.connect_tcp("load-0", BACKLOG_PORT, &watcher))
+            .collect::<Result<_>>()?;
         let migration = cluster.wait_for_migration(&cluster.migrate_with(
             "load-0",
             &away,
@@ -159,7 +173,11 @@ fn unaccepted_connections_abort_migration_and_survive() -> Result<()> {
         )?)?;
         ensure!(migration.phase == "aborted", "{}", migration.phase);
         let expected = "is not accepting 3 pending connections";
-        ensure!(migration.failure.contains(expected), "{:?} doesn't contain {expected:?}", migration.failure);
+        ensure!(
+            migration.failure.contains(expected),
+            "{:?} doesn't contain {expected:?}",
+            migration.failure
+        );
         client.check()?;
         ensure!(client.request("accept")? == "3", "connections were lost from the accept queue");
         migrate_with_idle_connections(cluster, &mut client, &waiting, &away)
@@ -226,19 +244,22 @@ fn both_ends_of_a_connection_migrate() -> Result<()> {
 /// Returns a node other than the task's current one, and other than `avoid` if possible.
 fn other_node(cluster: &Cluster, task: &str, avoid: &str) -> Result<String> {
     let home = cluster.task(task)?.node;
-    let mut others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
+    let mut others: Vec<String> =
+        cluster.node_names().into_iter().filter(|node| *node != home).collect();
     others.sort_by_key(|node| node == avoid);
     others.into_iter().next().context("no second node")
 }
 
-/// A container's init can chroot, and so control what `/dev/shm` resolves to. A migration must copy the real one, and
-/// not the host's files. CRIU must not open the FIFO.
+/// A container's init can chroot, and so control what `/dev/shm` resolves to. A migration must copy
+/// the real one, and not the host's files. CRIU must not open the FIFO.
 #[test]
 fn chrooted_task_migrates_and_stays_chrooted() -> Result<()> {
     with_criu("changed-root", THREE_NODES, |cluster| {
         cluster.import("busybox")?;
-        let script = "mkdir -p /jail/dev /jail/proc/1 && mkfifo /jail/proc/1/cgroup && cp /bin/busybox /jail && ln -s /etc /jail/dev/shm && echo own >/dev/shm/own && \
-            exec chroot /jail /busybox sh -c 'while /busybox sleep 0.1; do echo /*; done'";
+        let script = "mkdir -p /jail/dev /jail/proc/1 && mkfifo /jail/proc/1/cgroup && cp \
+                      /bin/busybox /jail && ln -s /etc /jail/dev/shm && echo own >/dev/shm/own && \
+                      exec chroot /jail /busybox sh -c 'while /busybox sleep 0.1; do echo /*; \
+                      done'";
         cluster.apply(&shell("jailed", 1, script))?;
         let logs = || cluster.ctl(&["logs", "jailed-0"]);
         let wait_for_lines = |lines| {

@@ -1,14 +1,17 @@
 //! Recovery from daemon crashes and node failures, and node drains.
 
-use crate::QUORUM;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::{Cluster, with_cluster, with_disks};
 use dray_e2e::manifest::{COUNTER_SCRIPT, redis, shell};
 use dray_e2e::{process, wait};
-use std::time::{Duration, Instant};
 
-/// Maximum time until a lost node's tasks run on another node. Covers the node timeout and the lease.
+use crate::QUORUM;
+
+/// Maximum time until a lost node's tasks run on another node. Covers the node timeout and the
+/// lease.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -18,18 +21,23 @@ fn restarted_agent_adopts_containers() -> Result<()> {
         cluster.import("redis")?;
         cluster.apply(&redis(3, "20s"))?;
         let task = cluster.wait_running("redis-0")?;
-        let watcher = cluster.node_names().into_iter().find(|node| *node != task.node).context("nodes")?;
+        let watcher =
+            cluster.node_names().into_iter().find(|node| *node != task.node).context("nodes")?;
         let client = cluster.start_counter("redis-0", &watcher)?;
         let before = cluster.processes_of("redis-0")?;
         for _ in 0..3 {
             cluster.kill(&task.node)?;
-            client.wait_for_progress(WAIT_TIMEOUT).context("client stalled while the agent was down")?;
+            client
+                .wait_for_progress(WAIT_TIMEOUT)
+                .context("client stalled while the agent was down")?;
             cluster.up()?;
             ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
         }
         cluster.audit()?;
         ensure!(cluster.task("redis-0")?.restarts == 0, "the task was restarted");
-        cluster.migrate_and_wait("redis-0", &watcher).context("failed to migrate the adopted container")?;
+        cluster
+            .migrate_and_wait("redis-0", &watcher)
+            .context("failed to migrate the adopted container")?;
         client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
@@ -45,17 +53,21 @@ fn unresponsive_shim_is_not_treated_as_dead() -> Result<()> {
         let task = cluster.wait_running("redis-0")?;
         let client = cluster.start_counter("redis-0", &task.node)?;
         let before = cluster.processes_of("redis-0")?;
-        let shim = cluster.shims_of(&task.node, "redis-0")?.pop().context("the task has no shim")?;
+        let shim =
+            cluster.shims_of(&task.node, "redis-0")?.pop().context("the task has no shim")?;
         let stopped = process::StoppedProcess::stop(shim)?;
         cluster.kill(&task.node)?;
         cluster.up()?;
         cluster.wait_for_silent_instance(&task.node)?;
-        client.wait_for_progress(WAIT_TIMEOUT).context("client stalled while the shim was stopped")?;
+        client
+            .wait_for_progress(WAIT_TIMEOUT)
+            .context("client stalled while the shim was stopped")?;
         drop(stopped);
         cluster.audit()?;
         ensure!(cluster.processes_of("redis-0")? == before, "the task's processes changed");
         ensure!(cluster.wait_running("redis-0")?.restarts == 0, "the task was restarted");
-        // The delete completes only if the agent watches the shim again and sees the container exit.
+        // The delete completes only if the agent watches the shim again and sees the container
+        // exit.
         cluster.ctl(&["delete", "workload", "redis", "--wait", "--timeout", "30s"])?;
         let tally = client.stop();
         ensure!(tally.requests > 0, "{tally:?}");
@@ -70,7 +82,8 @@ fn full_disk_kills_no_container() -> Result<()> {
         cluster.apply(&shell("logs", 1, COUNTER_SCRIPT))?;
         let task = cluster.wait_running("logs-0")?;
         let pids = cluster.processes_of("logs-0")?;
-        let init = pids.values().flatten().min().copied().context("the task has no init process")?;
+        let init =
+            pids.values().flatten().min().copied().context("the task has no init process")?;
         let full = FullDisk::of(&cluster.data_dir(&task.node)?)?;
         let before = lines(cluster)?;
         let written = process::written_bytes(init)?;
@@ -123,7 +136,16 @@ fn tasks_survive_outage_of_all_schedulers() -> Result<()> {
                 .collect()
         };
         ensure!(placed(&cluster.tasks()?) == placed(&tasks), "an acknowledged state was lost");
-        cluster.ctl(&["scale", "workload", "redis", "--replicas", "4", "--wait", "--timeout", "30s"])?;
+        cluster.ctl(&[
+            "scale",
+            "workload",
+            "redis",
+            "--replicas",
+            "4",
+            "--wait",
+            "--timeout",
+            "30s",
+        ])?;
         client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
         ensure!(tally.errors.is_empty(), "client errors: {:?}", tally.errors);
@@ -136,8 +158,9 @@ fn dead_node_tasks_are_rescheduled() -> Result<()> {
     with_cluster("node-dead", QUORUM, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(&shell("counter", 3, COUNTER_SCRIPT))?;
-        let before: Vec<_> =
-            (0..3).map(|slot| cluster.wait_running(&format!("counter-{slot}"))).collect::<Result<_>>()?;
+        let before: Vec<_> = (0..3)
+            .map(|slot| cluster.wait_running(&format!("counter-{slot}")))
+            .collect::<Result<_>>()?;
         let dead = before[0].node.clone();
         cluster.power_off(&dead)?;
         wait::until_ok("all tasks to run on the other nodes", FAILOVER_TIMEOUT, || {
@@ -162,7 +185,8 @@ fn deleted_node_rejoins_as_new_node() -> Result<()> {
     with_cluster("node-deleted", QUORUM, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(
-            &shell("db", 1, COUNTER_SCRIPT).replace("  migration:", "  onNodeLoss: wait\n  migration:"),
+            &shell("db", 1, COUNTER_SCRIPT)
+                .replace("  migration:", "  onNodeLoss: wait\n  migration:"),
         )?;
         let dead = cluster.wait_running("db-0")?.node;
         cluster.power_off(&dead)?;
@@ -170,7 +194,10 @@ fn deleted_node_rejoins_as_new_node() -> Result<()> {
         ensure!(refusal.contains("is still ready"), "{refusal:?}");
         wait::until_ok("the node to be lost", FAILOVER_TIMEOUT, || {
             let refusal = cluster.ctl_refused(&["delete", "node", &dead], b"")?;
-            ensure!(refusal.contains("tasks are waiting for") && refusal.contains("db-0"), "{refusal:?}");
+            ensure!(
+                refusal.contains("tasks are waiting for") && refusal.contains("db-0"),
+                "{refusal:?}"
+            );
             Ok(())
         })?;
         cluster.ctl(&["delete", "node", &dead, "--force", "--wait", "--timeout", "30s"])?;
@@ -197,7 +224,10 @@ fn partitioned_node_stops_task_before_failover() -> Result<()> {
         wait::until_ok("the task to run elsewhere", FAILOVER_TIMEOUT, || {
             let running = cluster.nodes_running("counter-0")?;
             assert!(running.len() <= 1, "the task runs on several nodes at once: {running:?}");
-            ensure!(running.first().is_some_and(|node| *node != home), "the task runs on {running:?}");
+            ensure!(
+                running.first().is_some_and(|node| *node != home),
+                "the task runs on {running:?}"
+            );
             Ok(())
         })?;
         cluster.ctl(&["local", "join", &home])?;
@@ -215,12 +245,16 @@ fn drain_and_rebalance_restart_no_task() -> Result<()> {
     with_cluster("drain", QUORUM, |cluster| {
         cluster.import("redis")?;
         cluster.apply(&redis(4, "20s"))?;
-        let tasks: Vec<_> =
-            (0..4).map(|slot| cluster.wait_running(&format!("redis-{slot}"))).collect::<Result<_>>()?;
+        let tasks: Vec<_> = (0..4)
+            .map(|slot| cluster.wait_running(&format!("redis-{slot}")))
+            .collect::<Result<_>>()?;
         let drained = tasks[0].node.clone();
-        let watcher = cluster.node_names().into_iter().find(|node| *node != drained).context("nodes")?;
-        let clients: Vec<_> =
-            tasks.iter().map(|task| cluster.start_counter(&task.name, &watcher)).collect::<Result<_>>()?;
+        let watcher =
+            cluster.node_names().into_iter().find(|node| *node != drained).context("nodes")?;
+        let clients: Vec<_> = tasks
+            .iter()
+            .map(|task| cluster.start_counter(&task.name, &watcher))
+            .collect::<Result<_>>()?;
         cluster.ctl(&["drain", &drained, "--timeout", "60s"])?;
         for task in cluster.tasks()? {
             ensure!(task.node != drained && task.restarts == 0, "{task:?}");
@@ -243,7 +277,16 @@ fn drain_and_rebalance_restart_no_task() -> Result<()> {
 
 /// Scales up and checks that the cordoned node gets no new tasks.
 fn check_stays_empty(cluster: &Cluster, node: &str) -> Result<()> {
-    cluster.ctl(&["scale", "workload", "redis", "--replicas", "6", "--wait", "--timeout", "30s"])?;
+    cluster.ctl(&[
+        "scale",
+        "workload",
+        "redis",
+        "--replicas",
+        "6",
+        "--wait",
+        "--timeout",
+        "30s",
+    ])?;
     let nodes = cluster.nodes()?;
     let drained = nodes.iter().find(|n| n.name == node).context("node not found")?;
     ensure!(drained.cordoned && drained.tasks == 0, "{drained:?}");

@@ -1,7 +1,9 @@
-//! Pulling from and pushing to real registries, including faulty ones, and interoperability with other image
-//! tools.
+//! Pulling from and pushing to real registries, including faulty ones, and interoperability with
+//! other image tools.
 
-use crate::{QUORUM, TWO_NODES};
+use std::path::Path;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_cluster, with_disks};
 use dray_e2e::link::BandwidthLimit;
@@ -11,8 +13,8 @@ use dray_e2e::registry::{Layer, PASSWORD, Registry, USER, in_netns, sh};
 use dray_e2e::wait;
 use dray_image::Platform;
 use serde_json::{Value, json};
-use std::path::Path;
-use std::time::Duration;
+
+use crate::{QUORUM, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const ONE_NODE: ClusterSize = ClusterSize { schedulers: 1, nodes: 1 };
@@ -34,15 +36,25 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             &shop.replace(":1.0", ":1.1"),
             &["manifest unknown", "similar tags: 1.0"],
         )?;
-        expect_failure(cluster, "apply -f -", &with_pull_policy(&shop, "never"), &["not found on any node"])?;
-        expect_success(cluster, "apply -f - --dry-run", &shop, &["created (dry run)", "would be pulled"])?;
+        expect_failure(
+            cluster,
+            "apply -f -",
+            &with_pull_policy(&shop, "never"),
+            &["not found on any node"],
+        )?;
+        expect_success(
+            cluster,
+            "apply -f - --dry-run",
+            &shop,
+            &["created (dry run)", "would be pulled"],
+        )?;
         ensure!(
             cluster.ctl(&["get", "workloads", "-o", "name"])?.is_empty(),
             "a rejected or dry-run apply created a workload"
         );
 
-        // Throttle the links, so that the other nodes visibly wait for the node that pulled the image. None
-        // of them contacts the registry.
+        // Throttle the links, so that the other nodes visibly wait for the node that pulled the
+        // image. None of them contacts the registry.
         let slow = BandwidthLimit::all(cluster, "1mbit")?;
         expect_success(
             cluster,
@@ -57,9 +69,14 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
         plain.put_image("shop:1.0", &[&base, &version_layer("two")?])?;
         expect_success(cluster, "restart shop --wait --timeout 90s", "", &[])?;
         expect_success(cluster, "exec shop-2 cat /version", "", &["two"])?;
-        ensure!(plain.sent_bytes()? < 2 * base.blob.len(), "the registry sent the base layer more than once");
-        let found =
-            sh(cluster.dir(), &format!("grep -rlsF -D skip --exclude-dir=pins {PASSWORD} . || true"))?;
+        ensure!(
+            plain.sent_bytes()? < 2 * base.blob.len(),
+            "the registry sent the base layer more than once"
+        );
+        let found = sh(
+            cluster.dir(),
+            &format!("grep -rlsF -D skip --exclude-dir=pins {PASSWORD} . || true"),
+        )?;
         ensure!(found.is_empty(), "the password is stored in plain text in {found}");
 
         drop((plain, private));
@@ -79,8 +96,16 @@ fn apply_pulls_once_then_needs_no_registry() -> Result<()> {
             "",
             &["failed to connect to the registry"],
         )?;
-        expect_success(cluster, &format!("registry logout {host}"), "", &["other settings were kept"])?;
-        ensure!(!cluster.ctl(&["registry", "list"])?.contains(USER), "the credentials remain after logout");
+        expect_success(
+            cluster,
+            &format!("registry logout {host}"),
+            "",
+            &["other settings were kept"],
+        )?;
+        ensure!(
+            !cluster.ctl(&["registry", "list"])?.contains(USER),
+            "the credentials remain after logout"
+        );
         Ok(())
     })
 }
@@ -120,7 +145,12 @@ fn pull_and_push_fail_over_to_another_node() -> Result<()> {
                 &["trying node-2", "pushed"],
             )
         })?;
-        expect_success(cluster, &format!("local exec node-1 ip route del unreachable {}", host.ip()), "", &[])
+        expect_success(
+            cluster,
+            &format!("local exec node-1 ip route del unreachable {}", host.ip()),
+            "",
+            &[],
+        )
     })
 }
 
@@ -135,8 +165,7 @@ fn cron_with_pull_always_runs_latest_image() -> Result<()> {
         registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let container = json!({"name": "main", "image": format!("{host}/app:1"), "imagePullPolicy": "always", "command": ["cat", "/version"]});
         let spec = json!({"type": "cron", "cron": {"schedule": "*/2 * * * * *"}, "template": {"containers": [container]}});
-        let manifest =
-            json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "tick"}, "spec": spec});
+        let manifest = json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": {"name": "tick"}, "spec": spec});
         cluster.apply(&manifest.to_string())?;
         registry.put_image("app:1", &[&base, &version_layer("two")?])?;
         wait::until_ok("a run of the new image", WAIT_TIMEOUT, || {
@@ -152,7 +181,12 @@ fn cron_with_pull_always_runs_latest_image() -> Result<()> {
 
 /// Logs the cluster in to the registry step by step, following the hint in each error message.
 fn log_in(cluster: &Cluster, host: &str, dir: &Path, manifest: &str) -> Result<()> {
-    expect_failure(cluster, "apply -f -", manifest, &["stdin:11", "is not trusted", "--authority"])?;
+    expect_failure(
+        cluster,
+        "apply -f -",
+        manifest,
+        &["stdin:11", "is not trusted", "--authority"],
+    )?;
     expect_success(
         cluster,
         &format!("registry login {host} --authority {}/registry.pem", dir.display()),
@@ -178,7 +212,12 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
         let base = Layer::shell()?;
         registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let pull = format!("image pull {host}/app:1");
-        expect_failure(cluster, &format!("image pull {}/app:1", registry.address), "", &["--plain-http"])?;
+        expect_failure(
+            cluster,
+            &format!("image pull {}/app:1", registry.address),
+            "",
+            &["--plain-http"],
+        )?;
         expect_success(cluster, &format!("registry login {host} --plain-http"), "", &[])?;
         front.set_faults(&[Corrupt, Corrupt]);
         expect_failure(cluster, &pull, "", &["digest mismatch", "retrying once", "twice"])?;
@@ -201,16 +240,26 @@ fn pull_from_faulty_registry_retries_or_cleans_up() -> Result<()> {
             &["disk is full", "image prune"],
         )?;
         wait::until_ok("the image store to be empty", WAIT_TIMEOUT, || {
-            let left =
-                sh(&cluster.data_dir("node-1")?.join("images"), "find blobs/sha256 layers tmp -mindepth 1")?;
+            let left = sh(
+                &cluster.data_dir("node-1")?.join("images"),
+                "find blobs/sha256 layers tmp -mindepth 1",
+            )?;
             ensure!(left.is_empty(), "the image store still contains {left}");
             Ok(())
         })?;
 
         front.set_faults(&[Corrupt, Fail, RateLimit(1), Truncate, Stall, IgnoreRange]);
-        expect_success(cluster, &pull, "", &["503", "retrying in 1s", " s without data", "pulled"])?;
+        expect_success(
+            cluster,
+            &pull,
+            "",
+            &["503", "retrying in 1s", " s without data", "pulled"],
+        )?;
         let offsets = front.offsets();
-        ensure!(matches!(offsets[..], [0, 0, 0, 0, cut, stalled] if 0 < cut && cut < stalled), "{offsets:?}");
+        ensure!(
+            matches!(offsets[..], [0, 0, 0, 0, cut, stalled] if 0 < cut && cut < stalled),
+            "{offsets:?}"
+        );
         expect_success(cluster, &format!("run --rm {host}/app:1 cat /version"), "", &["one"])?;
 
         // Neither host exists, so the pulls must use the proxy and the mirror.
@@ -245,10 +294,15 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
         let image = registry.put_image("app:1", &[&base, &version_layer("one")?])?;
         let login = format!("registry login {host} --plain-http -u {USER} --password-stdin");
         expect_success(cluster, &login, PASSWORD, &["did not request authentication"])?;
-        // An image is replicated to three nodes. When the fourth pulls it, the layers come from those nodes,
-        // not the registry.
+        // An image is replicated to three nodes. When the fourth pulls it, the layers come from
+        // those nodes, not the registry.
         for node in cluster.node_names() {
-            expect_success(cluster, &format!("image pull {host}/app:1 --node {node}"), "", &["pulled"])?;
+            expect_success(
+                cluster,
+                &format!("image pull {host}/app:1 --node {node}"),
+                "",
+                &["pulled"],
+            )?;
         }
         ensure!(
             registry.sent_bytes()? < 2 * base.blob.len(),
@@ -258,7 +312,12 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
         check_tool_interop(cluster, &registry, dir.path())?;
         check_signatures(cluster, &registry, &image, dir.path())?;
         expect_success(cluster, &format!("image search {host}/ap"), "", &[&format!("{host}/app")])?;
-        expect_success(cluster, &format!("image search --tags {host}/app"), "", &["app:1", "app:multi"])?;
+        expect_success(
+            cluster,
+            &format!("image search --tags {host}/app"),
+            "",
+            &["app:1", "app:multi"],
+        )?;
         cluster.apply(&workload("user", 0, "base:1"))?;
         expect_failure(cluster, "image prune", "", &["built:1", "--force"])?;
         expect_success(cluster, "image prune --force", "", &["image/built:1 deleted"])?;
@@ -266,8 +325,8 @@ fn platforms_signatures_and_tool_interop() -> Result<()> {
     })
 }
 
-/// Checks that a multi-platform index can be pulled by digest and reaches all nodes, and that an index
-/// without the host's architecture is rejected.
+/// Checks that a multi-platform index can be pulled by digest and reaches all nodes, and that an
+/// index without the host's architecture is rejected.
 fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Result<()> {
     let mut ours = image.clone();
     let mut foreign = registry.put_image("app:other", &[&version_layer("foreign")?])?;
@@ -277,7 +336,12 @@ fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Res
     registry.put_manifest("app:foreign", &index(&[&foreign]))?;
     let both = registry.put_manifest("app:multi", &index(&[&foreign, &ours]))?;
     let name = format!("{}/app", registry.address);
-    expect_failure(cluster, &format!("image pull {name}:foreign"), "", &["available: linux/s390x"])?;
+    expect_failure(
+        cluster,
+        &format!("image pull {name}:foreign"),
+        "",
+        &["available: linux/s390x"],
+    )?;
     expect_success(cluster, &format!("image pull {name}:multi"), "", &[digest(image)?])?;
     expect_success(
         cluster,
@@ -292,11 +356,11 @@ fn check_platforms(cluster: &Cluster, registry: &Registry, image: &Value) -> Res
 fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Result<()> {
     let host = registry.address;
     let here = dir.display();
-    let storage = format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
+    let storage =
+        format!("[storage]\ndriver = 'vfs'\ngraphroot = '{here}/graph'\nrunroot = '{here}/run'\n");
     std::fs::write(dir.join("storage.conf"), storage)?;
     std::fs::create_dir(dir.join("context"))?;
-    let dockerfile =
-        "FROM base:1 AS wanted\nARG V\nRUN echo $V >/version\nHEALTHCHECK CMD true\nFROM wanted\nRUN false\n";
+    let dockerfile = "FROM base:1 AS wanted\nARG V\nRUN echo $V >/version\nHEALTHCHECK CMD true\nFROM wanted\nRUN false\n";
     std::fs::write(dir.join("context/Dockerfile"), dockerfile)?;
     let script = format!(
         "export PATH={}:$PATH DRAY_LOCAL_DIR={} CONTAINERS_STORAGE_CONF={here}/storage.conf BUILDAH_ISOLATION=chroot
@@ -323,9 +387,14 @@ fn check_tool_interop(cluster: &Cluster, registry: &Registry, dir: &Path) -> Res
     expect_success(cluster, &format!("run --rm {host}/copied:1 cat /version"), "", &["two"])
 }
 
-/// Checks signature verification. Debian has no cosign, so openssl signs in cosign's format. The tests of
-/// `dray-registry` use real cosign signatures.
-fn check_signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: &Path) -> Result<()> {
+/// Checks signature verification. Debian has no cosign, so openssl signs in cosign's format. The
+/// tests of `dray-registry` use real cosign signatures.
+fn check_signatures(
+    cluster: &Cluster,
+    registry: &Registry,
+    image: &Value,
+    dir: &Path,
+) -> Result<()> {
     sh(dir, "for key in ours theirs; do openssl ecparam -genkey -name prime256v1 -out $key; done")?;
     sh(dir, "openssl ec -in ours -pubout -out ours.pub")?;
     expect_success(
@@ -338,8 +407,10 @@ fn check_signatures(cluster: &Cluster, registry: &Registry, image: &Value, dir: 
     let document = json!({ "critical": critical }).to_string();
     let tag = format!("app:{}.sig", digest(image)?.replace(':', "-"));
     let sign = |key: &str| {
-        let signature =
-            sh(dir, &format!("printf %s '{document}' | openssl dgst -sha256 -sign {key} | base64 -w0"))?;
+        let signature = sh(
+            dir,
+            &format!("printf %s '{document}' | openssl dgst -sha256 -sign {key} | base64 -w0"),
+        )?;
         let mut blob = registry.put_blob(
             &tag,
             "application/vnd.dev.cosign.simplesigning.v1+json",

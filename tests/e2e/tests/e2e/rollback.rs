@@ -1,8 +1,8 @@
-//! Failures during a migration's rollback or after its commit, and a CRIU that hangs or dies. The task is
-//! never lost, and keeps running with all its state.
+//! Failures during a migration's rollback or after its commit, and a CRIU that hangs or dies. The
+//! task is never lost, and keeps running with all its state.
 
-use crate::THREE_NODES;
-use crate::migration::{RedisFixture, expect_phase};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
@@ -11,13 +11,17 @@ use dray_e2e::manifest::redis;
 use dray_e2e::process::{self, StoppedProcess};
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
-use std::time::{Duration, Instant};
+
+use crate::THREE_NODES;
+use crate::migration::{RedisFixture, expect_phase};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs a migration that fails after the target has received everything, so that both sides must roll back.
+/// Runs a migration that fails after the target has received everything, so that both sides must
+/// roll back.
 fn migrate_and_roll_back(cluster: &Cluster, scene: &RedisFixture) -> Result<Migration> {
-    let failing = cluster.failpoint(&scene.target, FaultPoint::TargetReceived, FaultAction::Fail)?;
+    let failing =
+        cluster.failpoint(&scene.target, FaultPoint::TargetReceived, FaultAction::Fail)?;
     let name = cluster.migrate("redis-0", &scene.target)?;
     failing.wait_reached()?;
     cluster.wait_for_migration(&name)
@@ -47,7 +51,8 @@ fn failed_rollback_step_is_retried() -> Result<()> {
 fn source_agent_killed_while_thawing() -> Result<()> {
     with_cluster("killed-thawing", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
-        let held = cluster.failpoint(&scene.source, FaultPoint::SourceThawing, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.source, FaultPoint::SourceThawing, FaultAction::Pause)?;
         let migration = migrate_and_roll_back(cluster, &scene)?;
         held.wait_reached()?;
         cluster.kill(&scene.source)?;
@@ -72,11 +77,15 @@ fn failed_step_after_commit_is_retried() -> Result<()> {
             (false, FaultPoint::SourceCommitted),
             (false, FaultPoint::Removing),
         ] {
-            let failing = cluster.failpoint(if is_target { to } else { from }, point, FaultAction::Fail)?;
+            let failing =
+                cluster.failpoint(if is_target { to } else { from }, point, FaultAction::Fail)?;
             cluster.migrate_and_wait("redis-0", to).with_context(|| format!("{point:?}"))?;
             failing.wait_reached().with_context(|| format!("{point:?}"))?;
             scene.client.wait_for_progress(WAIT_TIMEOUT)?;
-            ensure!(cluster.wait_running("redis-0")?.restarts == 0, "{point:?}: the task was restarted");
+            ensure!(
+                cluster.wait_running("redis-0")?.restarts == 0,
+                "{point:?}: the task was restarted"
+            );
             cluster.audit()?;
             (from, to) = (to, from);
         }
@@ -103,7 +112,8 @@ fn cancel_works_until_commit() -> Result<()> {
             expect_phase(&migration, "aborted").with_context(|| format!("{point:?}"))?;
             scene.check_outcome(cluster, &migration).with_context(|| format!("{point:?}"))?;
         }
-        let held = cluster.failpoint(&scene.target, FaultPoint::TargetCommitted, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.target, FaultPoint::TargetCommitted, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
         let stderr = cluster.ctl_refused(&["cancel", &name], b"")?;
@@ -120,7 +130,8 @@ fn cancel_works_until_commit() -> Result<()> {
 fn rollback_waits_for_file_unpacking() -> Result<()> {
     with_cluster("cancelled-writing", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "20s"))?;
-        let writing = cluster.failpoint(&scene.target, FaultPoint::TargetUnpacking, FaultAction::Pause)?;
+        let writing =
+            cluster.failpoint(&scene.target, FaultPoint::TargetUnpacking, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         writing.wait_reached()?;
         cluster.ctl(&["cancel", &name])?;
@@ -135,7 +146,10 @@ fn rollback_waits_for_file_unpacking() -> Result<()> {
 }
 
 /// Starts a migration, and suspends the CRIU process once it has seized the task.
-fn migrate_with_hung_criu(cluster: &Cluster, scene: &RedisFixture) -> Result<(String, StoppedProcess)> {
+fn migrate_with_hung_criu(
+    cluster: &Cluster,
+    scene: &RedisFixture,
+) -> Result<(String, StoppedProcess)> {
     let held = cluster.failpoint(&scene.source, FaultPoint::SourceDumping, FaultAction::Pause)?;
     let name = cluster.migrate("redis-0", &scene.target)?;
     held.wait_reached()?;
@@ -170,7 +184,9 @@ fn cancel_with_hung_criu_thaws_once_criu_resumes() -> Result<()> {
         ensure!(scene.client.stats().requests == counted, "the task ran while CRIU was holding it");
         drop(stopped);
         scene.check_outcome(cluster, &migration)?;
-        cluster.migrate_and_wait("redis-0", &scene.target).context("failed to retry the migration")?;
+        cluster
+            .migrate_and_wait("redis-0", &scene.target)
+            .context("failed to retry the migration")?;
         scene.finish()
     })
 }
@@ -220,13 +236,14 @@ fn criu_killed_during_restore_aborts_migration() -> Result<()> {
     })
 }
 
-/// Regression test for soak seed 1572: the agent relied on the shim's last report, so the migration was
-/// committed to a target that no longer had the task.
+/// Regression test for soak seed 1572: the agent relied on the shim's last report, so the migration
+/// was committed to a target that no longer had the task.
 #[test]
 fn unreported_criu_exit_aborts_migration() -> Result<()> {
     with_criu("restore-killed-unsaid", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
-        let held = cluster.failpoint(&scene.target, FaultPoint::TargetRestored, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.target, FaultPoint::TargetRestored, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
         let (shim, criu) = restore_pids(cluster, &scene.target)?;
@@ -244,14 +261,15 @@ fn unreported_criu_exit_aborts_migration() -> Result<()> {
     })
 }
 
-/// With a full run directory the dump fails, and so does the next write of the persisted assignment, by this
-/// agent or a restarted one.
+/// With a full run directory the dump fails, and so does the next write of the persisted
+/// assignment, by this agent or a restarted one.
 #[test]
 fn task_survives_full_run_directory() -> Result<()> {
     with_criu("full-run-dir", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
         for is_killed in [false, true] {
-            let held = cluster.failpoint(&scene.source, FaultPoint::SourceDumping, FaultAction::Pause)?;
+            let held =
+                cluster.failpoint(&scene.source, FaultPoint::SourceDumping, FaultAction::Pause)?;
             let name = cluster.migrate("redis-0", &scene.target)?;
             held.wait_reached()?;
             let full = FullDisk::of_run_dir(cluster, &scene.source, "redis-0")?;
@@ -263,10 +281,12 @@ fn task_survives_full_run_directory() -> Result<()> {
             cluster.up()?;
             let migration = cluster.wait_for_migration(&name)?;
             expect_phase(&migration, "aborted")?;
-            scene.check_outcome(cluster, &migration).with_context(|| format!("killed: {is_killed}"))?;
+            scene
+                .check_outcome(cluster, &migration)
+                .with_context(|| format!("killed: {is_killed}"))?;
             ensure!(is_killed || cluster.pid(&scene.source)? == agent, "the agent exited");
-            let stdout =
-                cluster.ctl_output(&["migrate", "redis-0", "--to", &scene.target, "--dry-run"], b"")?;
+            let stdout = cluster
+                .ctl_output(&["migrate", "redis-0", "--to", &scene.target, "--dry-run"], b"")?;
             let stdout = String::from_utf8_lossy(&stdout.stdout);
             ensure!(stdout.contains("in the source agent's run directory"), "{stdout}");
             drop(full);
@@ -276,13 +296,14 @@ fn task_survives_full_run_directory() -> Result<()> {
     })
 }
 
-/// The migration is committed and CRIU was asked to resume the task, but hasn't yet. A restarted target agent
-/// finds the task neither held nor running.
+/// The migration is committed and CRIU was asked to resume the task, but hasn't yet. A restarted
+/// target agent finds the task neither held nor running.
 #[test]
 fn restarted_agent_waits_for_resuming_task() -> Result<()> {
     with_criu("about-to-run", THREE_NODES, |cluster| {
         let scene = RedisFixture::start(cluster, &redis(1, "60s"))?;
-        let held = cluster.failpoint(&scene.target, FaultPoint::TargetResuming, FaultAction::Pause)?;
+        let held =
+            cluster.failpoint(&scene.target, FaultPoint::TargetResuming, FaultAction::Pause)?;
         let name = cluster.migrate("redis-0", &scene.target)?;
         held.wait_reached()?;
         let (shim, criu) = restore_pids(cluster, &scene.target)?;
@@ -309,8 +330,10 @@ fn restarted_agent_waits_for_resuming_task() -> Result<()> {
 /// Returns the PIDs of the shim and the CRIU process that are restoring the task on `node`.
 fn restore_pids(cluster: &Cluster, node: &str) -> Result<(i32, i32)> {
     let shims = cluster.shims_of(node, "redis-0")?;
-    let found: Vec<_> =
-        shims.iter().flat_map(|s| process::criu_children(*s).into_iter().map(|c| (*s, c))).collect();
+    let found: Vec<_> = shims
+        .iter()
+        .flat_map(|s| process::criu_children(*s).into_iter().map(|c| (*s, c)))
+        .collect();
     let [both] = found[..] else {
         anyhow::bail!("expected one shim with a CRIU process on {node}, found {found:?}")
     };

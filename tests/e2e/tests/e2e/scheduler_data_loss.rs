@@ -1,17 +1,19 @@
 //! Running tasks survive the loss or rollback of the schedulers' data.
 
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, repository, with_machines};
-use dray_e2e::manifest::{redis, shell};
-use dray_e2e::wait;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, repository, with_machines};
+use dray_e2e::manifest::{redis, shell};
+use dray_e2e::wait;
+
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// An idle script whose PIDs never change.
 const IDLE_SCRIPT: &str = "trap exit TERM; sleep 600 & wait";
-const VOLUME: &str = "        volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
+const VOLUME: &str =
+    "        volumes: [{ name: data, mountPath: /data, size: 32Mi }]\n        resources:";
 const SCHEDULERS: [&str; 3] = ["scheduler-1", "scheduler-2", "scheduler-3"];
 
 /// Replaces the files in `to` with those in `from`, or empties `to` if `from` is `None`.
@@ -30,7 +32,10 @@ fn replace_files(from: Option<&Path>, to: &Path) -> Result<()> {
 
 fn back_up(cluster: &Cluster, name: &str) -> Result<()> {
     SCHEDULERS.iter().try_for_each(|scheduler| {
-        replace_files(Some(&cluster.data_dir(scheduler)?), &cluster.dir().join(name).join(scheduler))
+        replace_files(
+            Some(&cluster.data_dir(scheduler)?),
+            &cluster.dir().join(name).join(scheduler),
+        )
     })
 }
 
@@ -51,7 +56,10 @@ fn wait_for_unhealthy_status(cluster: &Cluster, texts: &[&str]) -> Result<()> {
     wait::until_ok(&format!("the cluster status to contain {texts:?}"), WAIT_TIMEOUT, || {
         let output = cluster.ctl_output(&["cluster", "status"], b"")?;
         let stdout = String::from_utf8_lossy(&output.stdout);
-        ensure!(!output.status.success() && texts.iter().all(|text| stdout.contains(text)), "{stdout}");
+        ensure!(
+            !output.status.success() && texts.iter().all(|text| stdout.contains(text)),
+            "{stdout}"
+        );
         Ok(())
     })
 }
@@ -86,7 +94,16 @@ fn wiped_schedulers_keep_containers_and_images() -> Result<()> {
 
         restore(cluster, Some("newest"))?;
         cluster.up()?;
-        cluster.ctl(&["scale", "workload", "redis", "--replicas", "2", "--wait", "--timeout", "60s"])?;
+        cluster.ctl(&[
+            "scale",
+            "workload",
+            "redis",
+            "--replicas",
+            "2",
+            "--wait",
+            "--timeout",
+            "60s",
+        ])?;
         ensure!(cluster.processes_of("redis-0")? == processes, "the task's processes changed");
         client.wait_for_progress(WAIT_TIMEOUT)?;
         let tally = client.stop();
@@ -108,14 +125,19 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
         cluster.apply(&shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME))?;
         cluster.wait_running("newer-0")?;
         let client = cluster.start_counter("redis-0", &source)?;
-        let processes =
-            || Ok::<_, anyhow::Error>([cluster.processes_of("redis-0")?, cluster.processes_of("newer-0")?]);
+        let processes = || {
+            Ok::<_, anyhow::Error>([
+                cluster.processes_of("redis-0")?,
+                cluster.processes_of("newer-0")?,
+            ])
+        };
         let before = processes()?;
 
         restore(cluster, Some("old"))?;
         let restored = Instant::now();
         wait_for_unhealthy_status(cluster, &["ON HOLD", &format!("{target} has seen entry")])?;
-        let refusal = cluster.ctl_refused(&["scale", "workload", "redis", "--replicas", "2"], b"")?;
+        let refusal =
+            cluster.ctl_refused(&["scale", "workload", "redis", "--replicas", "2"], b"")?;
         ensure!(refusal.contains("on hold"), "{refusal}");
         cluster.wait_for_output(&["get", "tasks"], "warning: the cluster is on hold")?;
         // Stay on hold for longer than a lease lasts.
@@ -127,7 +149,16 @@ fn stale_scheduler_backup_puts_cluster_on_hold() -> Result<()> {
             std::thread::sleep(Duration::from_millis(250));
         }
         follow_runbook(cluster, "Resume a cluster on hold")?;
-        cluster.ctl(&["scale", "workload", "newer", "--replicas", "2", "--wait", "--timeout", "60s"])?;
+        cluster.ctl(&[
+            "scale",
+            "workload",
+            "newer",
+            "--replicas",
+            "2",
+            "--wait",
+            "--timeout",
+            "60s",
+        ])?;
         let tally = client.stop();
         ensure!(
             tally.errors.is_empty() && processes()? == before,
@@ -164,7 +195,10 @@ fn lost_quorum_is_recovered_and_old_voters_stay_out() -> Result<()> {
             // The scheduler may exit before the command sees it start.
             cluster.ctl_output(&["local", "start", old], b"")?;
             wait::until_ok("the old voter to exit", WAIT_TIMEOUT, || {
-                ensure!(cluster.log(old)?.contains("was removed from the cluster"), "{old} is still there");
+                ensure!(
+                    cluster.log(old)?.contains("was removed from the cluster"),
+                    "{old} is still there"
+                );
                 Ok(())
             })?;
         }
@@ -195,11 +229,12 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         cluster.ctl(&["delete", "workload", "deleted"])?;
         cluster.import("busybox")?;
         cluster.apply(&dray_e2e::shop::pool("10.77.0.150"))?;
-        let newer =
-            shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME) + "  floatingIP: auto\n";
+        let newer = shell("newer", 1, IDLE_SCRIPT).replace("        resources:", VOLUME)
+            + "  floatingIP: auto\n";
         cluster.apply(&newer)?;
         cluster.wait_running("newer-0")?;
-        let processes = || anyhow::Ok([cluster.processes_of("redis-0")?, cluster.processes_of("newer-0")?]);
+        let processes =
+            || anyhow::Ok([cluster.processes_of("redis-0")?, cluster.processes_of("newer-0")?]);
         let before = processes()?;
 
         restore(cluster, None)?;
@@ -218,12 +253,22 @@ fn old_backup_is_restored_without_stopping_a_task() -> Result<()> {
         cluster.apply(&dray_e2e::shop::pool("10.77.0.150-10.77.0.151"))?;
         let applied = cluster.ctl_with_stdin(&["apply", "-f", "-"], newer.as_bytes())?;
         ensure!(applied.contains("unchanged"), "{applied}");
-        cluster.ctl(&["scale", "workload", "newer", "--replicas", "2", "--wait", "--timeout", "60s"])?;
+        cluster.ctl(&[
+            "scale",
+            "workload",
+            "newer",
+            "--replicas",
+            "2",
+            "--wait",
+            "--timeout",
+            "60s",
+        ])?;
         ensure!(
             processes()? == before && cluster.nodes_running("deleted-0")?.is_empty(),
             "the tasks have changed"
         );
-        let volumes: Vec<String> = cluster.volumes()?.into_iter().map(|volume| volume.name).collect();
+        let volumes: Vec<String> =
+            cluster.volumes()?.into_iter().map(|volume| volume.name).collect();
         ensure!(volumes == ["newer-0/data", "newer-1/data", "redis-0/data"], "{volumes:?}");
 
         cluster.migrate_and_wait("redis-0", &other_node(cluster, &node)?)?;
@@ -256,7 +301,8 @@ fn campaign_survivor_of_three_machines_takes_over() -> Result<()> {
             })?;
         }
 
-        cluster.wait_for_output(&["cluster", "status"], "nodes 1 of 1 ready, tasks 3 of 3 running")?;
+        cluster
+            .wait_for_output(&["cluster", "status"], "nodes 1 of 1 ready, tasks 3 of 3 running")?;
 
         Ok(())
     })
@@ -277,7 +323,8 @@ fn campaign_restore_with_a_rotated_key_is_refused() -> Result<()> {
             fs::write(file, &old_key)?;
         }
         restore(cluster, None)?;
-        let refusal = follow_runbook(cluster, "Restore a backup").err().context("the backup was restored")?;
+        let refusal =
+            follow_runbook(cluster, "Restore a backup").err().context("the backup was restored")?;
         ensure!(refusal.to_string().contains("with the newest key"), "{refusal}");
 
         for file in key_files.iter() {
@@ -292,13 +339,19 @@ fn other_node(cluster: &Cluster, node: &str) -> Result<String> {
     cluster.node_names().into_iter().find(|other| other != node).context("the cluster has one node")
 }
 
-/// Runs the commands of a section of `docs/recovery.md`, and returns what they print. A preview exits with code 1.
+/// Runs the commands of a section of `docs/recovery.md`, and returns what they print. A preview
+/// exits with code 1.
 fn follow_runbook(cluster: &Cluster, heading: &str) -> Result<String> {
     let page = fs::read_to_string(repository().join("docs/recovery.md"))?;
-    let section =
-        page.split("\n## ").find(|section| section.starts_with(heading)).context("no such section")?;
+    let section = page
+        .split("\n## ")
+        .find(|section| section.starts_with(heading))
+        .context("no such section")?;
     let mut printed = String::new();
-    fs::write(cluster.dir().join("cluster.key"), cluster.ctl(&["cluster", "key"]).unwrap_or_default())?;
+    fs::write(
+        cluster.dir().join("cluster.key"),
+        cluster.ctl(&["cluster", "key"]).unwrap_or_default(),
+    )?;
     for line in section.lines().filter_map(|line| line.strip_prefix("    clusterctl ")) {
         let code = printed.rsplit("--confirm ").next().and_then(|rest| rest.split('`').next());
         let line = line.replace("CODE", code.unwrap_or_default());

@@ -1,23 +1,25 @@
-//! Secrets and configs are delivered to containers, migrate with them and can be updated. Secret values leak
-//! nowhere else.
+//! Secrets and configs are delivered to containers, migrate with them and can be updated. Secret
+//! values leak nowhere else.
 
-use crate::TWO_NODES;
+use std::process::Command;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::wait;
-use std::process::Command;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const SIZE: ClusterSize = TWO_NODES;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Prefix of every secret value. `SECRET_PATTERN` matches it as text, base64 or a list of bytes, but doesn't match
-/// itself.
+/// Prefix of every secret value. `SECRET_PATTERN` matches it as text, base64 or a list of bytes,
+/// but doesn't match itself.
 const SECRET_PREFIX: &str = "xyzzy-plugh-";
 const SECRET_PATTERN: &str = "xyzzy-pl[u]gh|eHl6enkt[c]Gx1|120, ?121, ?122, ?122";
 
-/// A workload that holds two of its mounted files open, and exits if its password ends in `bad`. In its
-/// image, `/bin` is a symlink.
+/// A workload that holds two of its mounted files open, and exits if its password ends in `bad`. In
+/// its image, `/bin` is a symlink.
 const SHOP_MANIFEST: &str = r#"
 apiVersion: dray/v1
 kind: Workload
@@ -78,12 +80,13 @@ fn store_secret(cluster: &Cluster, verb: &str, key: &str, value: &str) -> Result
     )
 }
 
-/// Lists the files under `places` that contain a secret value, searching as `user` in the daemon's mount
-/// namespace.
+/// Lists the files under `places` that contain a secret value, searching as `user` in the daemon's
+/// mount namespace.
 fn find_secret_files(cluster: &Cluster, daemon: &str, user: u32, paths: &str) -> Result<String> {
     // With `-z`, grep skips the holes of disk images.
     let script = format!(
-        "setpriv --reuid {user} --regid {user} --clear-groups grep -rlaszE -D skip '{SECRET_PATTERN}' {paths}"
+        "setpriv --reuid {user} --regid {user} --clear-groups grep -rlaszE -D skip \
+         '{SECRET_PATTERN}' {paths}"
     );
     let namespace = format!("--mount=/proc/{}/ns/mnt", cluster.pid(daemon)?);
     let output = Command::new("nsenter").args([&namespace, "sh", "-c", &script]).output()?;
@@ -99,7 +102,8 @@ fn check_no_leak(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
     );
     let disks = cluster.dir().display().to_string();
     let public = "/run/dray /run/dray/secrets/*/*/* /proc/*/cmdline /proc/*/environ";
-    for (daemon, user, paths) in [(home, 65534, public), (other, 0, "/run/dray"), (home, 0, &disks)] {
+    for (daemon, user, paths) in [(home, 65534, public), (other, 0, "/run/dray"), (home, 0, &disks)]
+    {
         let files = find_secret_files(cluster, daemon, user, paths)?;
         ensure!(files.is_empty(), "user {user} on {daemon} can read a secret in {files}");
     }
@@ -115,13 +119,21 @@ fn check_no_leak(cluster: &Cluster, home: &str, other: &str) -> Result<()> {
 fn deploy_shop(cluster: &Cluster) -> Result<()> {
     cluster.import("busybox")?;
     let refused = cluster.ctl_refused(&["apply", "-f", "-"], SHOP_MANIFEST.as_bytes())?;
-    ensure!(refused.contains("secret db not found") && !refused.contains("config create"), "{refused}");
-    ensure!(!cluster.ctl(&["config", "ls"])?.contains("site"), "a rejected `apply` stored a config");
+    ensure!(
+        refused.contains("secret db not found") && !refused.contains("config create"),
+        "{refused}"
+    );
+    ensure!(
+        !cluster.ctl(&["config", "ls"])?.contains("site"),
+        "a rejected `apply` stored a config"
+    );
     store_secret(cluster, "create", "password", "first")?;
     store_secret(cluster, "set", "key", "short")?;
     for is_first in [true, false] {
         let message = String::from_utf8(
-            cluster.ctl_output(&["apply", "--no-wait", "-f", "-"], SHOP_MANIFEST.as_bytes())?.stderr,
+            cluster
+                .ctl_output(&["apply", "--no-wait", "-f", "-"], SHOP_MANIFEST.as_bytes())?
+                .stderr,
         )?;
         ensure!(message.contains("API_TOKEN looks like a password") == is_first, "{message}");
     }
@@ -163,8 +175,13 @@ fn secrets_migrate_update_in_place_and_never_leak() -> Result<()> {
         wait_for_output(cluster, all, "first much-longer 400:1000 three")?;
         ensure!(cluster.task("shop-0")?.restarts == 0, "the task was restarted");
 
-        ensure!(cluster.ctl_refused(&["secret", "rm", "db"], &[])?.contains("in use by workload/shop"));
-        cluster.ctl_with_stdin(&["delete", "-f", "-", "--wait", "--volumes"], SHOP_MANIFEST.as_bytes())?;
+        ensure!(
+            cluster.ctl_refused(&["secret", "rm", "db"], &[])?.contains("in use by workload/shop")
+        );
+        cluster.ctl_with_stdin(
+            &["delete", "-f", "-", "--wait", "--volumes"],
+            SHOP_MANIFEST.as_bytes(),
+        )?;
         ensure!(
             find_secret_files(cluster, &home, 0, "/run/dray")?.is_empty(),
             "a secret remains on the node after its task was deleted"
@@ -194,7 +211,10 @@ fn secret_change_rolls_out_and_bad_value_rolls_back() -> Result<()> {
         let project = b"{name: p, services: {s: {image: 'busybox:1', environment: {PASSWORD: x}}}}";
         for verb in ["apply", "delete"] {
             let refused = cluster.ctl_refused(&[verb, "-f", "-"], project)?;
-            ensure!(refused.contains("secret/s-env.p already exists and does not belong"), "{refused}");
+            ensure!(
+                refused.contains("secret/s-env.p already exists and does not belong"),
+                "{refused}"
+            );
         }
         ensure!(cluster.ctl(&["secret", "show", "db/password"])? == format!("{SECRET_PREFIX}bad"));
         Ok(())

@@ -1,18 +1,21 @@
-//! What applications expect of container networking: stable service IPs, Docker's DNS resolver address, plain
-//! TCP instead of MPTCP, and port conflict detection.
+//! What applications expect of container networking: stable service IPs, Docker's DNS resolver
+//! address, plain TCP instead of MPTCP, and port conflict detection.
 
-use crate::TWO_NODES;
+use std::net::TcpListener;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, python, shell};
 use dray_e2e::registry::in_netns;
 use dray_e2e::wait;
-use std::net::TcpListener;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Script that listens the way Go has since 1.24: with MPTCP if the kernel offers it, otherwise with TCP.
+/// Script that listens the way Go has since 1.24: with MPTCP if the kernel offers it, otherwise
+/// with TCP.
 const GO_LISTENER: &str = "
 import socket, time
 def listen():
@@ -37,7 +40,10 @@ fn server_preferring_mptcp_migrates() -> Result<()> {
         cluster.apply(&python("go", GO_LISTENER))?;
         let home = cluster.wait_running("go-0")?.node;
         wait::until_ok("the server to listen", WAIT_TIMEOUT, || {
-            ensure!(cluster.ctl(&["logs", "go-0"])?.contains("listens"), "the server isn't listening");
+            ensure!(
+                cluster.ctl(&["logs", "go-0"])?.contains("listens"),
+                "the server isn't listening"
+            );
             Ok(())
         })?;
         cluster.migrate_and_wait("go-0", &other_node(cluster, &home)?)?;
@@ -53,13 +59,19 @@ fn server_preferring_mptcp_migrates() -> Result<()> {
 fn service_ip_is_stable_regardless_of_readiness() -> Result<()> {
     with_cluster("stable-names", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        let never_ready = "healthcheck: { exec: { command: [/bin/sh, -c, exit 1] } }\n        command:";
-        let api =
-            shell("api", 1, "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www");
+        let never_ready =
+            "healthcheck: { exec: { command: [/bin/sh, -c, exit 1] } }\n        command:";
+        let api = shell(
+            "api",
+            1,
+            "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www",
+        );
         let api = api.replacen("command:", never_ready, 1);
         cluster.apply(&format!("{api}  unreadyFallback: true\n"))?;
-        cluster
-            .apply(&format!("{}  hostAliases: {{ backend: api }}\n", shell("proxy", 1, COUNTER_SCRIPT)))?;
+        cluster.apply(&format!(
+            "{}  hostAliases: {{ backend: api }}\n",
+            shell("proxy", 1, COUNTER_SCRIPT)
+        ))?;
         cluster.wait_running("proxy-0")?;
         let lookup = "nslookup -type=a backend | awk '/^Address/ { last = $2 } END { print last }'";
         wait_for_output(cluster, "wget -qO- http://backend/", "hello")?;
@@ -85,10 +97,15 @@ fn port_conflicts_use_current_listeners() -> Result<()> {
         cluster.import("busybox")?;
         let publishing = |port: u16| {
             let ports = format!("ports: [{{ port: 80, publish: {port} }}]\n        command:");
-            shell("dns", 1, "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www")
-                .replace("command:", &ports)
+            shell(
+                "dns",
+                1,
+                "mkdir /tmp/www; echo hello >/tmp/www/index.html; exec httpd -f -h /tmp/www",
+            )
+            .replace("command:", &ports)
         };
-        let listen = || in_netns(&cluster.netns("node-2")?, || Ok(TcpListener::bind("0.0.0.0:8099")?));
+        let listen =
+            || in_netns(&cluster.netns("node-2")?, || Ok(TcpListener::bind("0.0.0.0:8099")?));
         let listener = listen()?;
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], publishing(8099).as_bytes())?;
         ensure!(refused.contains("port 8099 is already in use on node-2"), "{refused}");
@@ -97,8 +114,8 @@ fn port_conflicts_use_current_listeners() -> Result<()> {
         let _later_listener = listen()?;
         cluster.ctl(&["scale", "--no-wait", "dns", "--replicas", "2"])?;
 
-        // The agent's DNS resolver listens on port 53 by now. A new agent session must not report that as a
-        // conflict.
+        // The agent's DNS resolver listens on port 53 by now. A new agent session must not report
+        // that as a conflict.
         cluster.restart("scheduler-1")?;
         cluster.apply(&shell("proxy", 1, COUNTER_SCRIPT))?;
         cluster.wait_running("proxy-0")?;

@@ -1,12 +1,14 @@
 //! A task never leaves its share, or a lock on it. A bind mount stands for the network file system.
 
-use crate::TWO_NODES;
+use std::fs;
+use std::path::{Path, PathBuf};
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
-use std::fs;
-use std::path::{Path, PathBuf};
+
+use crate::TWO_NODES;
 
 const DRY_RUN: [&str; 5] = ["migrate", "app-0", "--to", "node-2", "--dry-run"];
 
@@ -14,7 +16,8 @@ const DRY_RUN: [&str; 5] = ["migrate", "app-0", "--to", "node-2", "--dry-run"];
 fn node_offers_a_path_only_while_the_same_share_is_mounted() -> Result<()> {
     with_cluster("shares", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        let manifest = shell("app", 1, "while true; do echo x >/lib/shared/upload; sleep 0.1; done");
+        let manifest =
+            shell("app", 1, "while true; do echo x >/lib/shared/upload; sleep 0.1; done");
         let (share, point) = start_on_first_node(cluster, &manifest)?;
         cluster.wait_for_output(&DRY_RUN, "is not mounted on the node")?;
 
@@ -109,7 +112,8 @@ fn start_on_first_node(cluster: &Cluster, manifest: &str) -> Result<(PathBuf, Pa
         cluster.configure(&node, &format!("shared_paths = [\"{}:rw\"]\n", point.display()))?;
     }
 
-    let uses = format!("hostPaths: [{{ path: {point:?}, mountPath: /lib/shared }}]\n        resources:");
+    let uses =
+        format!("hostPaths: [{{ path: {point:?}, mountPath: /lib/shared }}]\n        resources:");
     cluster.apply(&manifest.replace("resources:", &uses))?;
     ensure!(cluster.wait_running("app-0")?.node == "node-1", "the task runs without its share");
     Ok((share, point))

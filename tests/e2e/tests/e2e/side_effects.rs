@@ -1,7 +1,8 @@
 //! Inspecting or copying a task (`side_effects.py`) doesn't harm it, and a copy that wouldn't fit
 //! is never started.
 
-use crate::TWO_NODES;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_criu, with_limits};
@@ -11,7 +12,8 @@ use dray_e2e::{process, wait};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -26,7 +28,8 @@ fn forked_workers_stay_as_they_were() -> Result<()> {
         cluster.ctl(&["migrate", task, "--dry-run"])?;
         before.check_unchanged(cluster, task).context("dry run")?;
 
-        for flags in [["--verify", "contents"], ["--mode", "stopcopy"], ["--engine", "prerestore"]] {
+        for flags in [["--verify", "contents"], ["--mode", "stopcopy"], ["--engine", "prerestore"]]
+        {
             cancel_after_dump(cluster, task, target, &flags)?;
             before.check_unchanged(cluster, task).with_context(|| format!("{flags:?}"))?;
         }
@@ -58,7 +61,8 @@ fn task_at_its_memory_limit_survives_dump_and_restore() -> Result<()> {
         cluster.wait_for_migration(&name)?;
         before.check_unchanged(cluster, task)?;
 
-        let limit = || cluster.cgroup_files(task, "memory", &["memory.limit_in_bytes", "memory.max"]);
+        let limit =
+            || cluster.cgroup_files(task, "memory", &["memory.limit_in_bytes", "memory.max"]);
         let on_source = limit()?;
         cluster.audit()?;
         cluster.migrate_and_wait(task, target)?;
@@ -72,7 +76,9 @@ fn cpu_limit_is_lifted_only_while_a_task_is_frozen() -> Result<()> {
     with_criu("cpu-limit", TWO_NODES, |cluster| {
         let task = "slow-0";
         cluster.import("busybox")?;
-        cluster.apply(&shell("slow", 1, "exec sleep 9999").replace("limits: {", "limits: { cpu: 100m,"))?;
+        cluster.apply(
+            &shell("slow", 1, "exec sleep 9999").replace("limits: {", "limits: { cpu: 100m,"),
+        )?;
         let target = if cluster.wait_running(task)?.node == "node-1" { "node-2" } else { "node-1" };
         let limited = cluster.cpu_quota(task)?;
 
@@ -80,7 +86,8 @@ fn cpu_limit_is_lifted_only_while_a_task_is_frozen() -> Result<()> {
         cluster.audit()?;
         ensure!(cluster.cpu_quota(task)? == limited, "the source lost the limit");
 
-        let restored = cluster.failpoint(target, FaultPoint::TargetRestoring, FaultAction::Pause)?;
+        let restored =
+            cluster.failpoint(target, FaultPoint::TargetRestoring, FaultAction::Pause)?;
         let name = cluster.migrate(task, target)?;
         restored.wait_reached()?;
         let instances = cluster.processes_of(task)?;
@@ -88,7 +95,10 @@ fn cpu_limit_is_lifted_only_while_a_task_is_frozen() -> Result<()> {
         for (instance, pids) in instances {
             let files = Cluster::cgroup_paths_of(pids[0], "cpu", &["cpu.cfs_quota_us", "cpu.max"])?;
             let quota = std::fs::read_to_string(&files[0])?;
-            ensure!(quota.starts_with("-1") || quota.starts_with("max"), "{instance:?} has {quota}");
+            ensure!(
+                quota.starts_with("-1") || quota.starts_with("max"),
+                "{instance:?} has {quota}"
+            );
         }
 
         drop(restored);
@@ -132,7 +142,10 @@ fn fork_over_the_limit_is_waited_for() -> Result<()> {
 
         let child = script.fork(cluster)?;
         let plan = cluster.ctl(&["migrate", &script.task, "--dry-run"])?;
-        ensure!(plan.contains("exceeding its limit") && plan.contains("a migration waits"), "{plan}");
+        ensure!(
+            plan.contains("exceeding its limit") && plan.contains("a migration waits"),
+            "{plan}"
+        );
         process::kill_and_wait(child)?;
 
         let (name, child) = script.fork_before_freeze(cluster)?;
@@ -186,8 +199,11 @@ impl Script {
         })?;
 
         let source = cluster.wait_running(&task)?.node;
-        let target =
-            cluster.node_names().into_iter().find(|node| *node != source).context("no second node")?;
+        let target = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| *node != source)
+            .context("no second node")?;
         Ok(Script { task, source, target })
     }
 
@@ -198,13 +214,17 @@ impl Script {
         ensure!(!dry_run.status.success() && plan.contains(blocker), "{plan}");
 
         let migration = cluster.wait_for_migration(&cluster.migrate(&self.task, &self.target)?)?;
-        ensure!(migration.failure.contains(blocker) && migration.rounds.is_empty(), "{migration:?}");
+        ensure!(
+            migration.failure.contains(blocker) && migration.rounds.is_empty(),
+            "{migration:?}"
+        );
         Ok(())
     }
 
     /// Forks after a migration's pre-copy. Returns the migration's name and the child's host PID.
     fn fork_before_freeze(&self, cluster: &Cluster) -> Result<(String, i32)> {
-        let converged = cluster.failpoint(&self.source, FaultPoint::SourceConverged, FaultAction::Pause)?;
+        let converged =
+            cluster.failpoint(&self.source, FaultPoint::SourceConverged, FaultAction::Pause)?;
         let name = cluster.migrate_with(&self.task, &self.target, &["--verify", "contents"])?;
         converged.wait_reached()?;
         Ok((name, self.fork(cluster)?))
@@ -220,7 +240,10 @@ impl Script {
 
     fn pids(&self, cluster: &Cluster) -> Result<Vec<i32>> {
         let instances = cluster.processes_of(&self.task)?.into_iter();
-        Ok(instances.filter(|((node, _), _)| *node == self.source).flat_map(|(_, pids)| pids).collect())
+        Ok(instances
+            .filter(|((node, _), _)| *node == self.source)
+            .flat_map(|(_, pids)| pids)
+            .collect())
     }
 }
 
@@ -235,7 +258,8 @@ fn manifest(function: &str, limit: Option<&str>) -> String {
         "template": {"terminationGracePeriod": "0s", "restart": {"mode": "never"}, "containers": [container]},
     });
     let metadata = json!({"name": function.replace('_', "-")});
-    json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec}).to_string()
+    json!({"apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec})
+        .to_string()
 }
 
 /// Leaves the task `threads` less free memory than a dump needs.

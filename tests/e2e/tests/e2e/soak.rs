@@ -25,8 +25,14 @@ fn soak(name: &'static str, engine: &str) -> Result<()> {
     };
     let tally = soak.run(&mut |_| {})?;
     println!("{}\n{}", tally.table(), tally.summary());
-    let failures = tally.failures.iter().map(|failure| format!("seed {}: {}", failure.seed, failure.message));
+    let failures =
+        tally.failures.iter().map(|failure| format!("seed {}: {}", failure.seed, failure.message));
     let failures: Vec<_> = failures.collect();
-    ensure!(failures.is_empty(), "{}\nlogs are in {}", failures.join("\n"), soak.output_dir.display());
+    ensure!(
+        failures.is_empty(),
+        "{}\nlogs are in {}",
+        failures.join("\n"),
+        soak.output_dir.display()
+    );
     Ok(())
 }

@@ -1,18 +1,20 @@
 //! Commands that act on a single task: attach, cp, diff, commit, top, stats, pause, wait and edit.
 
-use crate::TWO_NODES;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, with_cluster};
-use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
-use dray_e2e::wait;
-use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Child, Stdio};
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::{Cluster, with_cluster};
+use dray_e2e::manifest::{COUNTER_SCRIPT, shell};
+use dray_e2e::wait;
+use serde_json::Value;
 use tempfile::NamedTempFile;
+
+use crate::TWO_NODES;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const VOLUME: &str = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]";
@@ -20,7 +22,8 @@ const VOLUME: &str = "volumes: [{ name: data, mountPath: /data, size: 32Mi }]";
 /// Returns the manifest of a shell workload with additional container `fields`.
 fn with_fields(name: &str, script: &str, fields: &[&str]) -> String {
     let fields = fields.join("\n        ");
-    shell(name, 1, script).replace("        resources:", &format!("        {fields}\n        resources:"))
+    shell(name, 1, script)
+        .replace("        resources:", &format!("        {fields}\n        resources:"))
 }
 
 fn ctl(cluster: &Cluster, line: &str) -> Result<String> {
@@ -96,11 +99,14 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
     with_cluster("attach", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         ctl(cluster, "run -dit --name box busybox:1 sh")?;
-        let slow = "read a; echo got $a; until [ -e /go ]; do sleep 0.1; done; read b; echo got $b >&2; read c; exit $c";
+        let slow = "read a; echo got $a; until [ -e /go ]; do sleep 0.1; done; read b; echo got \
+                    $b >&2; read c; exit $c";
         cluster.ctl(&["run", "-di", "--name", "pipe", "busybox:1", "sh", "-c", slow])?;
         cluster.wait_running("box-0")?;
-        let waiting =
-            cluster.command(&["wait", "box-0", "--timeout", "5m"])?.stdout(Stdio::piped()).spawn()?;
+        let waiting = cluster
+            .command(&["wait", "box-0", "--timeout", "5m"])?
+            .stdout(Stdio::piped())
+            .spawn()?;
         let terminal = AttachSession::start(cluster, "box-0")?;
         terminal.type_and_expect("x=6; stty size\n", "33 111")?;
         migrate_to_other_node(cluster, "box-0")?;
@@ -110,7 +116,8 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
         terminal.type_and_expect("echo code $?\n", "code 130")?;
         terminal.type_and_expect_exit("\x10\x11", 0)?;
         restart_agent(cluster, "box-0")?;
-        AttachSession::start(cluster, "box-0")?.type_and_expect_exit("echo result > /out; exit $x\n", 6)?;
+        AttachSession::start(cluster, "box-0")?
+            .type_and_expect_exit("echo result > /out; exit $x\n", 6)?;
         ensure!(waiting.wait_with_output()?.stdout == b"6\n", "`wait` printed the wrong exit code");
         check_contains(&ctl(cluster, "logs box-0")?, "is 42")?;
         // The files of an exited task can still be read.
@@ -134,7 +141,9 @@ fn attach_and_unread_input_survive_migration() -> Result<()> {
 fn cp_stays_in_container_and_commit_omits_secrets() -> Result<()> {
     with_cluster("files", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        cluster.apply("{apiVersion: dray/v1, kind: Secret, metadata: {name: shop}, data: {key: hunter2}}")?;
+        cluster.apply(
+            "{apiVersion: dray/v1, kind: Secret, metadata: {name: shop}, data: {key: hunter2}}",
+        )?;
         let fields = [
             "env: [{ name: KEY, secret: shop/key }]",
             "files: [{ path: /keys/shop, secret: shop/key }]",
@@ -149,7 +158,8 @@ fn cp_stays_in_container_and_commit_omits_secrets() -> Result<()> {
 }
 
 fn check_commit(cluster: &Cluster) -> Result<()> {
-    let script = "grep -q $KEY /keys/shop; rm -r /srv/www /etc/group; mkdir /srv/www; echo new > /srv/www/a
+    let script =
+        "grep -q $KEY /keys/shop; rm -r /srv/www /etc/group; mkdir /srv/www; echo new > /srv/www/a
         chown 7:8 /srv/www/a; ln /srv/www/a /srv/b; touch /data/x /dev/shm/x";
     sh(cluster, "box-0", script)?;
     let changes = ctl(cluster, "diff box-0")?;
@@ -159,16 +169,20 @@ fn check_commit(cluster: &Cluster) -> Result<()> {
     check_rejected(cluster, "commit box-0 NO:NAME:", "NO:NAME:")?;
     ensure!(cluster.task("box-0")?.ready, "a failed commit left the task paused");
     ctl(cluster, "commit box-0 mine:1")?;
-    let inspect =
-        "echo key=$KEY; find /srv /keys /data /etc/group -type f 2>&- | sort; stat -c %u:%g:%h /srv/b";
+    let inspect = "echo key=$KEY; find /srv /keys /data /etc/group -type f 2>&- | sort; stat -c \
+                   %u:%g:%h /srv/b";
     let seen = cluster.ctl(&["run", "--rm", "mine:1", "sh", "-c", inspect])?;
     ensure!(seen == "key=\n/srv/b\n/srv/www/a\n7:8:2\n", "{seen}");
-    // The files of a renamed directory stay in the old image's layers, and must still end up in the new
-    // image.
-    let script = "mv /srv /old; rm /old/b; mkdir /new; mv /old /new/srv; mv /new/srv/www /new/srv/web";
+    // The files of a renamed directory stay in the old image's layers, and must still end up in the
+    // new image.
+    let script =
+        "mv /srv /old; rm /old/b; mkdir /new; mv /old /new/srv; mv /new/srv/www /new/srv/web";
     cluster.ctl(&["run", "--name", "mover", "mine:1", "sh", "-ec", script])?;
     let changes = ctl(cluster, "diff mover-0")?;
-    ensure!(changes == "A /new\nA /new/srv\nA /new/srv/web\nA /new/srv/web/a\nD /srv\n", "{changes}");
+    ensure!(
+        changes == "A /new\nA /new/srv\nA /new/srv/web\nA /new/srv/web/a\nD /srv\n",
+        "{changes}"
+    );
     ctl(cluster, "commit mover-0 mine:2")?;
     let seen = ctl(cluster, "run --rm mine:2 grep -r new /new")?;
     ensure!(seen == "/new/srv/web/a:new\n", "{seen}");
@@ -183,7 +197,11 @@ fn check_cp(cluster: &Cluster) -> Result<()> {
     fs::write(dir.path().join("tree/large"), &large)?;
     sh(cluster, "box-0", &format!("rm $(which tar); mkdir -p {here}; ln -s /../..{here} /trap"))?;
     ctl(cluster, &format!("cp {here}/tree box-0:/data"))?;
-    sh(cluster, "box-0", "test -O /data/tree/large; chmod 4755 /data/tree/large; mkfifo /data/tree/fifo")?;
+    sh(
+        cluster,
+        "box-0",
+        "test -O /data/tree/large; chmod 4755 /data/tree/large; mkfifo /data/tree/fifo",
+    )?;
     ctl(cluster, &format!("cp box-0:/data/tree {here}/back"))?;
     let back = dir.path().join("back/large");
     ensure!(
@@ -239,7 +257,10 @@ fn paused_task_stays_frozen_until_unpaused_or_stopped() -> Result<()> {
         restart_agent(cluster, "web-0")?;
         let init = first_item(cluster, "top web-0")?;
         ensure!(init["pid"] == 1 && init["uid"] == 0, "{init}");
-        ensure!(first_item(cluster, "stats --no-stream")?["cpuPercent"] == 0.0, "the paused task uses CPU");
+        ensure!(
+            first_item(cluster, "stats --no-stream")?["cpuPercent"] == 0.0,
+            "the paused task uses CPU"
+        );
         check_contains(&ctl(cluster, "cp web-0:/srv/www -")?, "Hello from Dray")?;
         ctl(cluster, "cp -c side /etc/passwd web-0:/mine")?;
         check_contains(&ctl(cluster, "diff web-0 -c side")?, "A /mine")?;

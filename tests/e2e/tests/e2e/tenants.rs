@@ -82,8 +82,10 @@ impl<'a> User<'a> {
     }
 
     fn start(&self, client: &str, arguments: &[&str]) -> Result<Script> {
-        self.cluster
-            .start_script(CLIENTS, &[&[client, &self.server, &self.ca, &self.token], arguments].concat())
+        self.cluster.start_script(
+            CLIENTS,
+            &[&[client, &self.server, &self.ca, &self.token], arguments].concat(),
+        )
     }
 }
 
@@ -94,7 +96,8 @@ fn put_namespace(cluster: &Cluster, name: &str, spec: &Value) -> Result<()> {
     )
 }
 
-/// Returns the manifest of an HTTP server that answers with its name. `fields` are added to its container.
+/// Returns the manifest of an HTTP server that answers with its name. `fields` are added to its
+/// container.
 fn web(name: &str, replicas: u32, fields: &Value) -> Value {
     let script = format!("mkdir -p /w; echo {name} >/w/index.html; exec httpd -f -h /w");
     let mut container = json!({"image": "busybox:1", "command": ["sh", "-c", script]});
@@ -176,7 +179,8 @@ fn pulls_reveal_nothing(cluster: &Cluster, tenant: &User<'_>) -> Result<()> {
     cluster.ctl(&["registry", "login", &registry.address.to_string(), "--plain-http"])?;
 
     let image = format!("{}/app:hidden-2", registry.address);
-    let error = tenant.refused(&web("probe.team", 0, &json!({"image": image})), "manifest unknown")?;
+    let error =
+        tenant.refused(&web("probe.team", 0, &json!({"image": image})), "manifest unknown")?;
     ensure!(!error.contains("hidden-1"), "{error}");
 
     concurrent_pulls_are_counted_unpacked(cluster, tenant, &registry)
@@ -193,7 +197,11 @@ fn concurrent_pulls_are_counted_unpacked(
     let mut manifests = Vec::new();
     for tag in ["app:a", "app:b"] {
         registry.put_image(tag, &[&Layer::shell()?, &compressible])?;
-        manifests.push(web("probe.team", 0, &json!({"image": format!("{}/{tag}", registry.address)})));
+        manifests.push(web(
+            "probe.team",
+            0,
+            &json!({"image": format!("{}/{tag}", registry.address)}),
+        ));
     }
 
     let results = std::thread::scope(|scope| {
@@ -231,7 +239,16 @@ fn console_link_is_no_admin(cluster: &Cluster) -> Result<()> {
 
     for (path, expected) in [("nodes", "200"), ("cluster/key", "403")] {
         let mut curl = Command::new("curl");
-        curl.args(["-so", "/dev/null", "--noproxy", "*", "-w", "%{response_code}", "--oauth2-bearer", token]);
+        curl.args([
+            "-so",
+            "/dev/null",
+            "--noproxy",
+            "*",
+            "-w",
+            "%{response_code}",
+            "--oauth2-bearer",
+            token,
+        ]);
         let output = curl.arg(format!("{origin}/v1/{path}")).output()?;
         ensure!(output.stdout == expected.as_bytes(), "{path}: {output:?}");
     }
@@ -239,7 +256,8 @@ fn console_link_is_no_admin(cluster: &Cluster) -> Result<()> {
 }
 
 fn ports_are_checked(cluster: &Cluster, tenant: &User<'_>) -> Result<()> {
-    let publishing = |port: u16| web("port.team", 0, &json!({"ports": [{"port": 80, "publish": port}]}));
+    let publishing =
+        |port: u16| web("port.team", 0, &json!({"ports": [{"port": 80, "publish": port}]}));
     tenant.refused(&publishing(8080), "clusterctl edit namespace team")?;
 
     put_namespace(cluster, "team", &json!({"policy": {"publishedPorts": ["1-9000"]}}))?;
@@ -294,8 +312,12 @@ fn use_secrets_and_fail(cluster: &Cluster) -> Result<()> {
             "{apiVersion: dray/v1, kind: Secret, metadata: {name: db.missing}, data: {a: CANARY}}",
         ),
     ] {
-        let output = cluster.ctl_output(&command.split(' ').collect::<Vec<_>>(), input.as_bytes())?;
-        ensure!(!output.status.success() && output.status.code() != Some(2), "{command}: {output:?}");
+        let output =
+            cluster.ctl_output(&command.split(' ').collect::<Vec<_>>(), input.as_bytes())?;
+        ensure!(
+            !output.status.success() && output.status.code() != Some(2),
+            "{command}: {output:?}"
+        );
     }
 
     cluster.wait_for_output(&["describe", "task", "broken-0"], "/missing")?;
@@ -309,7 +331,8 @@ fn files_with(cluster: &Cluster, texts: &[&str]) -> Result<String> {
     ensure!(Command::new("gunzip").arg(bundle).status()?.success(), "failed to unpack the bundle");
 
     let mut grep = Command::new("grep");
-    grep.args(["-rlsF", "-D", "skip", "--exclude-dir=pins", "-e", &texts.join("\n")]).arg(cluster.dir());
+    grep.args(["-rlsF", "-D", "skip", "--exclude-dir=pins", "-e", &texts.join("\n")])
+        .arg(cluster.dir());
     Ok(String::from_utf8(grep.output()?.stdout)?)
 }
 
@@ -331,7 +354,8 @@ fn campaign_network_works_with_a_catalog_of_8_mib() -> Result<()> {
     })
 }
 
-/// Prints, for each tenth of the time, how long another tenant's `apply` takes and the schedulers' memory.
+/// Prints, for each tenth of the time, how long another tenant's `apply` takes and the schedulers'
+/// memory.
 #[test]
 #[ignore = "takes 20 minutes, or DRAY_CAMPAIGN_SECONDS; run by `make campaigns`"]
 fn campaign_flooding_tenant_hurts_nobody() -> Result<()> {
@@ -348,7 +372,8 @@ fn campaign_flooding_tenant_hurts_nobody() -> Result<()> {
         }
         eprintln!("quiet: {}", time_applies(&victim, tenth / 6)?);
 
-        let flood = flooder.start("flood", &servers.iter().map(String::as_str).collect::<Vec<_>>())?;
+        let flood =
+            flooder.start("flood", &servers.iter().map(String::as_str).collect::<Vec<_>>())?;
         let mut memory_mib = Vec::new();
         for round in 0..10 {
             if round == 3 {
@@ -403,7 +428,8 @@ fn time_applies(user: &User<'_>, duration: Duration) -> Result<String> {
     Ok(format!("apply takes {median:.0?}, and {slow:.0?} at the 95th percentile"))
 }
 
-/// Returns the least that the daemons have together within two seconds, which leaves out the requests in progress.
+/// Returns the least that the daemons have together within two seconds, which leaves out the
+/// requests in progress.
 fn lasting_mib(cluster: &Cluster, daemons: &[&str]) -> Result<u64> {
     let mut least = u64::MAX;
     for _ in 0..10 {

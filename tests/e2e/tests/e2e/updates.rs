@@ -1,18 +1,20 @@
-//! Rolling updates: automatic rollback of failing releases, `rollout undo`, update order, and in-place
-//! updates.
+//! Rolling updates: automatic rollback of failing releases, `rollout undo`, update order, and
+//! in-place updates.
 
-use crate::TWO_NODES;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const HEALTHY_SCRIPT: &str = "trap 'exit 0' TERM; while sleep 0.2; do :; done";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns a manifest with three replicas that run `script`. Each must be ready for `min_ready` before the
-/// next is replaced.
+/// Returns a manifest with three replicas that run `script`. Each must be ready for `min_ready`
+/// before the next is replaced.
 fn release(script: &str, min_ready: &str) -> String {
     format!("{}  update: {{ minReady: {min_ready} }}\n", shell("web", 3, script))
 }
@@ -32,7 +34,8 @@ fn epochs(cluster: &Cluster) -> Result<Vec<u64>> {
     Ok(cluster.tasks()?.into_iter().map(|task| task.epoch).collect())
 }
 
-/// Checks that only the last task was updated, and that it was then rolled back to the previous release.
+/// Checks that only the last task was updated, and that it was then rolled back to the previous
+/// release.
 fn check_last_task_rolled_back(cluster: &Cluster, before: &[u64]) -> Result<()> {
     let status = cluster.ctl_refused(&["rollout", "status", "web"], b"")?;
     ensure!(status.contains("revision 2 failed"), "{status}");
@@ -62,7 +65,10 @@ fn crashing_release_rolls_back_after_one_task() -> Result<()> {
         ensure!(stderr.contains("task/web-2") && stderr.contains("| no such database"), "{stderr}");
         check_last_task_rolled_back(cluster, &before)?;
         let history = cluster.ctl(&["rollout", "history", "web"])?;
-        ensure!(history.contains("rollback to 1") && history.contains("no such database"), "{history}");
+        ensure!(
+            history.contains("rollback to 1") && history.contains("no such database"),
+            "{history}"
+        );
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
@@ -73,9 +79,14 @@ fn late_failing_release_rolls_back() -> Result<()> {
         cluster.import("busybox")?;
         apply_and_wait(cluster, &release(HEALTHY_SCRIPT, "5s"))?;
         let before = epochs(cluster)?;
-        let stderr =
-            apply_failing(cluster, &release("echo working; sleep 2; echo out of luck; exit 1", "5s"))?;
-        ensure!(stderr.contains("revision 2 failed") && stderr.contains("| out of luck"), "{stderr}");
+        let stderr = apply_failing(
+            cluster,
+            &release("echo working; sleep 2; echo out of luck; exit 1", "5s"),
+        )?;
+        ensure!(
+            stderr.contains("revision 2 failed") && stderr.contains("| out of luck"),
+            "{stderr}"
+        );
         check_last_task_rolled_back(cluster, &before)?;
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
@@ -90,7 +101,10 @@ fn undo_restores_previous_release_and_stale_apply_fails() -> Result<()> {
         ensure!(refused.contains("no earlier revision"), "{refused}");
         let copy = cluster.ctl(&["get", "workload", "web", "-o", "yaml"])?;
         apply_and_wait(cluster, &release(&format!("echo second; {HEALTHY_SCRIPT}"), "0s"))?;
-        ensure!(cluster.ctl(&["logs", "web-0"])?.contains("second"), "the first release still runs");
+        ensure!(
+            cluster.ctl(&["logs", "web-0"])?.contains("second"),
+            "the first release still runs"
+        );
 
         let refused = cluster.ctl_refused(&["apply", "-f", "-"], copy.as_bytes())?;
         ensure!(refused.contains("has been modified since"), "{refused}");
@@ -98,14 +112,17 @@ fn undo_restores_previous_release_and_stale_apply_fails() -> Result<()> {
         let undone = cluster.ctl(&["rollout", "undo", "web", "--wait", "--timeout", "60s"])?;
         ensure!(undone.contains("rolling back to revision 1 (new revision 3)"), "{undone}");
         for task in ["web-0", "web-1", "web-2"] {
-            ensure!(cluster.ctl(&["logs", task])?.contains("first"), "{task} still runs the second release");
+            ensure!(
+                cluster.ctl(&["logs", task])?.contains("first"),
+                "{task} still runs the second release"
+            );
         }
         cluster.ctl(&["delete", "workload", "web", "--wait", "--timeout", "30s"]).map(drop)
     })
 }
 
-/// With `order: startFirst`, the number of ready tasks never drops below the replica count, and every task is
-/// replaced.
+/// With `order: startFirst`, the number of ready tasks never drops below the replica count, and
+/// every task is replaced.
 #[test]
 fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
     with_cluster("start-first", TWO_NODES, |cluster| {
@@ -123,7 +140,10 @@ fn start_first_update_keeps_all_replicas_ready() -> Result<()> {
             assert!(ready >= 2, "only {ready} tasks are ready: {tasks:?}");
             Ok((tasks.len() == 2 && tasks.iter().all(|task| task.epoch > 1)).then_some(()))
         })?;
-        ensure!(cluster.ctl(&["logs", "web-0"])?.contains("second"), "the first release still runs");
+        ensure!(
+            cluster.ctl(&["logs", "web-0"])?.contains("second"),
+            "the first release still runs"
+        );
         Ok(())
     })
 }
@@ -181,7 +201,9 @@ fn hooks_run_after_the_start_and_before_the_signal() -> Result<()> {
         ensure!(log()? == "postStart\npreStop\nsignal\npostStart\n", "{}", log()?);
         let events = cluster.events()?;
         ensure!(
-            events.iter().any(|event| event.object == "task/web-0" && event.reason == "PreStopFailed"),
+            events
+                .iter()
+                .any(|event| event.object == "task/web-0" && event.reason == "PreStopFailed"),
             "{events:?}"
         );
         let stderr = apply_failing(cluster, &release("echo no cache; exit 1"))?;

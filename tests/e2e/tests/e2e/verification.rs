@@ -1,14 +1,16 @@
-//! Post-restore verification: a migration that would change process state is rolled back. For each row of the
-//! comparison table, the test makes CRIU restore that state incorrectly.
+//! Post-restore verification: a migration that would change process state is rolled back. For each
+//! row of the comparison table, the test makes CRIU restore that state incorrectly.
 
-use crate::TWO_NODES;
+use std::fs;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::faults::{FaultAction, FaultPoint};
 use dray_e2e::cluster::{Cluster, with_cluster, with_criu};
 use dray_e2e::{manifest, wait};
 use dray_migration::verify::Row;
-use std::fs;
-use std::time::Duration;
+
+use crate::TWO_NODES;
 
 const TASK: &str = "subject-0";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -16,8 +18,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A corruption of a CRIU image: the file name prefix, the bytes to find, and their replacement.
 type ImageCorruption = (&'static str, Vec<u8>, Vec<u8>);
 
-/// Returns the corruptions that make CRIU restore `row` incorrectly, or none if CRIU loses that state by
-/// itself. The values come from `verified.py`.
+/// Returns the corruptions that make CRIU restore `row` incorrectly, or none if CRIU loses that
+/// state by itself. The values come from `verified.py`.
 fn corruptions_for(row: Row) -> Vec<ImageCorruption> {
     let number = |image, from, to| (image, varint(from), varint(to));
     let field = |image, tag: u64, from, to| {
@@ -41,15 +43,19 @@ fn corruptions_for(row: Row) -> Vec<ImageCorruption> {
         Row::Mappings => vec![field("mm-1.", 3, 0x34_5000, 0x34_6000)],
         Row::Descriptors => vec![number("files", 6_543_210, 6_543_211)],
         Row::Inodes => vec![text("dray-snapshot.json", "the inode number", "the inode figure")],
-        // CRIU loses the lock because its file is mapped. `dray.json` records which lock to reacquire.
+        // CRIU loses the lock because its file is mapped. `dray.json` records which lock to
+        // reacquire.
         Row::Locks => vec![text("dray.json", "5432109", "5432108")],
         Row::Events => vec![number("files", 4_321_098, 4_321_099)],
         Row::Sockets => vec![field("files", 10, 1357, 1358)],
         Row::Queues => vec![number("pipes-data", 1 << 17, 1 << 18)],
         Row::Namespaces => vec![number("ipcns-sem", 3_210_987, 3_210_988)],
-        Row::Tuning | Row::Owners | Row::UnreadEvents | Row::SocketOptions | Row::Multicast | Row::Peers => {
-            Vec::new()
-        }
+        Row::Tuning
+        | Row::Owners
+        | Row::UnreadEvents
+        | Row::SocketOptions
+        | Row::Multicast
+        | Row::Peers => Vec::new(),
     }
 }
 
@@ -59,9 +65,16 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", include_str!("verified.py")))?;
         let home = cluster.wait_running(TASK)?.node;
-        let away = cluster.node_names().into_iter().find(|node| *node != home).context("no second node")?;
+        let away = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| *node != home)
+            .context("no second node")?;
         let baseline = next_report(cluster)?;
-        ensure!(baseline.contains("((2, 54321, 54321), b'(1, 0, 0)', (2, 54321, 54321))"), "{baseline}");
+        ensure!(
+            baseline.contains("((2, 54321, 54321), b'(1, 0, 0)', (2, 54321, 54321))"),
+            "{baseline}"
+        );
         ensure!(
             log_lines_with_prefix(cluster, "not offered: ")? == ["[38, 38, 38, 22, 22]"],
             "Landlock and similar syscalls must fail as on a kernel without them"
@@ -74,8 +87,10 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
                 FaultPoint::TargetReceived,
                 corruptions_for(row),
             )?)?;
-            let named =
-                moved.failure.split_once("the migration would change the task: ").map_or("", |parts| parts.1);
+            let named = moved
+                .failure
+                .split_once("the migration would change the task: ")
+                .map_or("", |parts| parts.1);
             ensure!(named.contains(&row.to_string()), "{row:?}: {moved:?}");
             ensure!(
                 cluster.wait_running(TASK)?.node == home && next_report(cluster)? == baseline,
@@ -86,7 +101,8 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
             cluster.migrate_and_wait(TASK, target)?;
             next_report(cluster)?;
         }
-        let changed = log_lines_with_prefix(cluster, "has: ")?.into_iter().find(|has| *has != baseline);
+        let changed =
+            log_lines_with_prefix(cluster, "has: ")?.into_iter().find(|has| *has != baseline);
         ensure!(
             changed.is_none() && cluster.task(TASK)?.restarts == 0,
             "the task restarted, or its state changed from {baseline} to {changed:?}"
@@ -106,7 +122,10 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
             FaultPoint::TargetJoining,
             forgery,
         )?)?;
-        ensure!(forged.failure.contains("outside of its sandbox: process 2 has capabilities"), "{forged:?}");
+        ensure!(
+            forged.failure.contains("outside of its sandbox: process 2 has capabilities"),
+            "{forged:?}"
+        );
         let moved = cluster.wait_for_migration(&migrate_with_corruption(
             cluster,
             &away,
@@ -121,8 +140,8 @@ fn any_state_difference_rolls_back_migration() -> Result<()> {
     })
 }
 
-/// A server that replies and closes immediately, leaving unsent data in an orphaned socket. On `SIGUSR1` it
-/// opens a Unix connection that is never accepted.
+/// A server that replies and closes immediately, leaving unsent data in an orphaned socket. On
+/// `SIGUSR1` it opens a Unix connection that is never accepted.
 const EARLY_CLOSE_SERVER: &str = "
 import signal, socket, time
 server, listener, waiting = socket.create_server(('', 7000)), socket.socket(1), socket.socket(1)
@@ -147,22 +166,33 @@ time.sleep(9999)";
 fn ownerless_connections_are_drained_or_reported() -> Result<()> {
     with_cluster("ownerless", TWO_NODES, |cluster| {
         let prints = |task, text: &str| {
-            wait::until(text, WAIT_TIMEOUT, || Ok(cluster.ctl(&["logs", task])?.contains(text).then_some(())))
+            wait::until(text, WAIT_TIMEOUT, || {
+                Ok(cluster.ctl(&["logs", task])?.contains(text).then_some(()))
+            })
         };
         cluster.import("python")?;
         cluster.apply(&manifest::python("subject", EARLY_CLOSE_SERVER))?;
         prints(TASK, "listens")?;
         let server = cluster.wait_running(TASK)?;
-        let away =
-            cluster.node_names().into_iter().find(|node| *node != server.node).context("no second node")?;
-        cluster.apply(&manifest::python("client", &SLOW_CLIENT.replace("SERVER", &server.ip.to_string())))?;
+        let away = cluster
+            .node_names()
+            .into_iter()
+            .find(|node| *node != server.node)
+            .context("no second node")?;
+        cluster.apply(&manifest::python(
+            "client",
+            &SLOW_CLIENT.replace("SERVER", &server.ip.to_string()),
+        ))?;
         prints(TASK, "closed")?;
         cluster.migrate_and_wait(TASK, &away)?;
         prints("client-0", "got 200000")?;
 
         cluster.ctl(&["exec", TASK, "--", "python3", "-c", "import os; os.kill(1, 10)"])?;
         let refused = cluster.wait_for_migration(&cluster.migrate(TASK, &server.node)?)?;
-        ensure!(refused.failure.contains("1 Unix socket connections not yet accepted"), "{refused:?}");
+        ensure!(
+            refused.failure.contains("1 Unix socket connections not yet accepted"),
+            "{refused:?}"
+        );
         Ok(())
     })
 }
@@ -188,7 +218,8 @@ while True:
         for node in cluster.node_names() {
             cluster.ctl(&["label", "node", &node, "rseq=allowed"])?;
         }
-        cluster.apply(&asks.replace("template: {", "template: { nodeSelector: {rseq: allowed},"))?;
+        cluster
+            .apply(&asks.replace("template: {", "template: { nodeSelector: {rseq: allowed},"))?;
         let checks = || log_lines_with_prefix(cluster, "cpu: ");
         wait::until("the script to start", WAIT_TIMEOUT, || Ok(checks()?.pop()))?;
         cluster.ctl(&["migrate", TASK, "--wait"])?;
@@ -212,15 +243,17 @@ fn rseq_cannot_hijack_injected_syscalls() -> Result<()> {
         })?;
         cluster.ctl(&["migrate", TASK, "--wait"])?;
         ensure!(
-            log_lines_with_prefix(cluster, "rseq: ")? == ["38"] && cluster.wait_running(TASK)?.restarts == 0,
+            log_lines_with_prefix(cluster, "rseq: ")? == ["38"]
+                && cluster.wait_running(TASK)?.restarts == 0,
             "the script hijacked an injected syscall, or was restarted"
         );
         Ok(())
     })
 }
 
-/// Starts a migration, corrupts its CRIU images when the target reaches `point`, and returns the migration's
-/// name. If `corruptions_for` is empty, the target instead skips restoring the state that CRIU loses.
+/// Starts a migration, corrupts its CRIU images when the target reaches `point`, and returns the
+/// migration's name. If `corruptions_for` is empty, the target instead skips restoring the state
+/// that CRIU loses.
 fn migrate_with_corruption(
     cluster: &Cluster,
     target: &str,
@@ -243,8 +276,12 @@ fn migrate_with_corruption(
             .find(|image| image.file_name().to_string_lossy().starts_with(name))
             .context(name)?;
         let mut bytes = fs::read(image.path())?;
-        let offsets: Vec<_> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&from)).collect();
-        ensure!(!offsets.is_empty(), "image {name} doesn't contain the bytes to corrupt: {from:x?}");
+        let offsets: Vec<_> =
+            (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&from)).collect();
+        ensure!(
+            !offsets.is_empty(),
+            "image {name} doesn't contain the bytes to corrupt: {from:x?}"
+        );
         for at in offsets {
             bytes[at..at + from.len()].copy_from_slice(&to);
         }

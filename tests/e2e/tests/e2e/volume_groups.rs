@@ -1,22 +1,25 @@
-//! A task's volumes form one consistency group for replication, backups and drains. A volume replica is
-//! either complete or reported as incomplete.
+//! A task's volumes form one consistency group for replication, backups and drains. A volume
+//! replica is either complete or reported as incomplete.
 
-use crate::TWO_NODES;
-use crate::backup_schedules::{schedule, secret, wait_for_condition};
+use std::process::Command;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::disks::FullDisk;
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster, with_disks};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
-use std::process::Command;
-use std::time::Duration;
+
+use crate::TWO_NODES;
+use crate::backup_schedules::{schedule, secret, wait_for_condition};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Script that prints the counters it finds at startup, then keeps incrementing them: first in `/wal`, then
-/// in `/data`.
-const COUNTER_SCRIPT: &str = "echo found $(cat /wal/n /data/n); n=$(cat /data/n); trap 'exit 0' TERM; \
-    while true; do n=$((n+1)); for v in wal data; do echo $n >/$v/new; mv /$v/new /$v/n; done; sleep 0.01; done";
+/// Script that prints the counters it finds at startup, then keeps incrementing them: first in
+/// `/wal`, then in `/data`.
+const COUNTER_SCRIPT: &str = "echo found $(cat /wal/n /data/n); n=$(cat /data/n); trap 'exit 0' \
+                              TERM; while true; do n=$((n+1)); for v in wal data; do echo $n \
+                              >/$v/new; mv /$v/new /$v/n; done; sleep 0.01; done";
 
 fn counter(settings: &str) -> String {
     let volume = |name| format!("{{ name: {name}, mountPath: /{name}, size: 16Mi, {settings} }}");
@@ -24,11 +27,15 @@ fn counter(settings: &str) -> String {
     shell("db", 1, COUNTER_SCRIPT).replace("resources:", &volumes)
 }
 
-/// Returns the counter that the task found at startup. Fails if the two volumes are from different points in
-/// time.
+/// Returns the counter that the task found at startup. Fails if the two volumes are from different
+/// points in time.
 fn count_at_startup(cluster: &Cluster) -> Result<u64> {
     let line = wait::until("the task to start", WAIT_TIMEOUT, || {
-        Ok(cluster.ctl(&["logs", "db-0"])?.lines().find(|line| line.starts_with("found")).map(str::to_owned))
+        Ok(cluster
+            .ctl(&["logs", "db-0"])?
+            .lines()
+            .find(|line| line.starts_with("found"))
+            .map(str::to_owned))
     })?;
     let counts: Vec<u64> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
     ensure!(counts.len() == 2 && (counts[1]..=counts[1] + 1).contains(&counts[0]), "{line}");
@@ -70,7 +77,8 @@ fn group_is_exported_drained_and_attached_atomically() -> Result<()> {
         wait_for_output(cluster, "get volumes -o json", "usedInodes")?;
         let archive = cluster.ctl_output(&["volume", "export", "db-0", "-o", "-"], b"")?.stdout;
         let exported = count(cluster)?;
-        let refused = cluster.ctl_refused(&["volume", "import", "db-0"], &archive[..archive.len() - 12])?;
+        let refused =
+            cluster.ctl_refused(&["volume", "import", "db-0"], &archive[..archive.len() - 12])?;
         ensure!(cluster.volumes()?.len() == 2, "a truncated archive was imported: {refused}");
         cluster.ctl_with_stdin(&["volume", "import", "db-0", "-i", "-"], &archive)?;
 
@@ -78,7 +86,10 @@ fn group_is_exported_drained_and_attached_atomically() -> Result<()> {
         scale(cluster, "0")?;
         cluster.ctl(&["drain", &home])?;
         let volumes = cluster.volumes()?;
-        ensure!(volumes.len() == 4 && volumes.iter().all(|volume| volume.node != home), "{volumes:?}");
+        ensure!(
+            volumes.len() == 4 && volumes.iter().all(|volume| volume.node != home),
+            "{volumes:?}"
+        );
         scale(cluster, "1")?;
         ensure!(count_at_startup(cluster)? >= last, "the drain lost writes");
 
@@ -108,7 +119,8 @@ fn task_migrates_off_node_with_full_disk() -> Result<()> {
         wait_for_output(cluster, "get nodes", "DiskPressure")?;
         cluster.apply(&shell("web", 2, "exec sleep 9999"))?;
         ensure!(
-            cluster.wait_running("web-0")?.node != home && cluster.wait_running("web-1")?.node != home,
+            cluster.wait_running("web-0")?.node != home
+                && cluster.wait_running("web-1")?.node != home,
             "a task was placed on the node with disk pressure"
         );
         cluster.ctl(&["migrate", "db-0", "--wait"])?;
@@ -135,7 +147,8 @@ fn compose_volume_follows_its_service() -> Result<()> {
                 &file,
                 format!("name: shop\nservices:\n{services}volumes: {{ up: {{}}, rows: {{}} }}\n"),
             )?;
-            let done = cluster.ctl_output(&["apply", "--no-wait", "-f", &file.to_string_lossy()], b"")?;
+            let done =
+                cluster.ctl_output(&["apply", "--no-wait", "-f", &file.to_string_lossy()], b"")?;
             let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
             ensure!(done.status.success(), "{stderr}");
             Ok(stderr)
@@ -167,7 +180,8 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
     with_disks("stale-replica", ClusterSize { schedulers: 1, nodes: 3 }, 128, |cluster| {
         cluster.import("busybox")?;
         cluster.apply(
-            &(counter("replicas: 2, replicationInterval: 5s, maxLag: 10s") + "  onNodeLoss: restart\n"),
+            &(counter("replicas: 2, replicationInterval: 5s, maxLag: 10s")
+                + "  onNodeLoss: restart\n"),
         )?;
         let home = cluster.wait_running("db-0")?.node;
         let replica = || {
@@ -183,7 +197,8 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
         scale(cluster, "1")?;
         cluster.wait_running("db-0")?;
 
-        // After a migration to the replica's node, the source node holds the replica and receives snapshots.
+        // After a migration to the replica's node, the source node holds the replica and receives
+        // snapshots.
         let primary = replica()?.node;
         cluster.migrate_and_wait("db-0", &primary)?;
         let first = replica()?;
@@ -208,7 +223,10 @@ fn campaign_stale_replica_warns_and_needs_manual_failover() -> Result<()> {
         wait::until("the failover", WAIT_TIMEOUT, || {
             Ok(Some(cluster.wait_running("db-0")?).filter(|task| task.node == home))
         })?;
-        ensure!(count_at_startup(cluster)? >= last, "the replica is older than the task's first run");
+        ensure!(
+            count_at_startup(cluster)? >= last,
+            "the replica is older than the task's first run"
+        );
         cluster.ctl(&["local", "join", &primary]).map(drop)
     })
 }
@@ -244,7 +262,10 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         cluster.apply(&counter(""))?;
         count(cluster)?;
         for _ in 0..2 {
-            ensure!(volume("backup db-0/wal --keep 1")?.output()?.status.success(), "the backup failed");
+            ensure!(
+                volume("backup db-0/wal --keep 1")?.output()?.status.success(),
+                "the backup failed"
+            );
         }
         let prompt = String::from_utf8(volume("restore db-0/data")?.output()?.stderr)?;
         let ids: Vec<&str> =
@@ -260,7 +281,10 @@ fn campaign_backups_survive_outage_and_restore_needs_snapshot() -> Result<()> {
         scale(cluster, "0")?;
         cluster.ctl(&["volume", "attach", "db-0/data.1", "db-0/data"])?;
         scale(cluster, "1")?;
-        ensure!(count_at_startup(cluster)? >= before, "the restored volumes don't have the backed-up data");
+        ensure!(
+            count_at_startup(cluster)? >= before,
+            "the restored volumes don't have the backed-up data"
+        );
         Ok(())
     })
 }

@@ -1,14 +1,16 @@
-//! Volumes persist until they are explicitly deleted, and migrate with their task. Also covers backups and
-//! host paths.
+//! Volumes persist until they are explicitly deleted, and migrate with their task. Also covers
+//! backups and host paths.
 
-use crate::{QUORUM, THREE_NODES, TWO_NODES};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, with_cluster};
 use dray_e2e::manifest::{load, shell, without_min_ready};
 use dray_e2e::wait;
-use std::fs::Permissions;
-use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
+
+use crate::{QUORUM, THREE_NODES, TWO_NODES};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -18,8 +20,9 @@ const COUNTER_SCRIPT: &str = "cd /data; n=$(cat n 2>/dev/null || echo 0); trap '
 
 /// Adds a volume mounted at `path` to the manifest's container.
 fn with_volume(manifest: &str, path: &str) -> String {
-    let volume =
-        format!("        volumes: [{{ name: data, mountPath: {path}, size: 1Gi }}]\n        resources:");
+    let volume = format!(
+        "        volumes: [{{ name: data, mountPath: {path}, size: 1Gi }}]\n        resources:"
+    );
     manifest.replace("        resources:", &volume)
 }
 
@@ -27,7 +30,8 @@ fn with_volume(manifest: &str, path: &str) -> String {
 fn wait_for_count_above(cluster: &Cluster, least: u64) -> Result<u64> {
     wait::until(&format!("a count over {least}"), WAIT_TIMEOUT, || {
         let line = cluster.ctl(&["logs", "kept-0", "--tail", "1"])?;
-        let count: u64 = line.trim().rsplit(' ').next().and_then(|n| n.parse().ok()).context("no count")?;
+        let count: u64 =
+            line.trim().rsplit(' ').next().and_then(|n| n.parse().ok()).context("no count")?;
         ensure!(count > least, "{count}");
         Ok(Some(count))
     })
@@ -40,10 +44,12 @@ fn volume_survives_migration_and_restart() -> Result<()> {
         cluster.apply(&with_volume(&shell("kept", 1, COUNTER_SCRIPT), "/data"))?;
         let before = cluster.wait_running("kept-0")?;
         let counted = wait_for_count_above(cluster, 20)?;
-        let target = cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
+        let target =
+            cluster.node_names().into_iter().find(|node| *node != before.node).context("nodes")?;
         cluster.migrate_and_wait("kept-0", &target)?;
         let counted = wait_for_count_above(cluster, counted)?;
-        // The exec command may die with the container before it reports success, so ignore the result.
+        // The exec command may die with the container before it reports success, so ignore the
+        // result.
         let _killed = cluster.ctl(&["exec", "kept-0", "--", "kill", "-TERM", "1"]);
         wait::until_ok("the task to restart", WAIT_TIMEOUT, || {
             let task = cluster.task("kept-0")?;
@@ -66,8 +72,10 @@ fn volume_migrates_under_write_load() -> Result<()> {
         let manifest = load("load", 1, &["--mib=16", "--files=/data", "--everything"], 256, policy);
         cluster.apply(&with_volume(&manifest, "/data"))?;
         let home = cluster.wait_running("load-0")?.node;
-        let others: Vec<String> = cluster.node_names().into_iter().filter(|node| *node != home).collect();
-        let [away, watcher] = others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
+        let others: Vec<String> =
+            cluster.node_names().into_iter().filter(|node| *node != home).collect();
+        let [away, watcher] =
+            others.try_into().map_err(|others| anyhow::anyhow!("nodes: {others:?}"))?;
         let mut client = cluster.load_client("load-0", &watcher)?;
         for target in [&away, &home] {
             cluster.migrate_and_wait("load-0", target)?;
@@ -140,7 +148,10 @@ fn task_waits_for_lost_volume_by_default() -> Result<()> {
         };
         cluster.ctl(&["local", "cut", &home])?;
         is_lost(cluster)?;
-        ensure!(cluster.task("db-0")?.node == home, "the task was rescheduled away from its volume");
+        ensure!(
+            cluster.task("db-0")?.node == home,
+            "the task was rescheduled away from its volume"
+        );
         cluster.ctl(&["local", "join", &home])?;
         cluster.wait_running("db-0")?;
         wait_for_markers(cluster, "")?;
@@ -174,23 +185,33 @@ fn task_waits_for_lost_volume_by_default() -> Result<()> {
 fn task_fails_over_to_volume_replica() -> Result<()> {
     with_cluster("volume-copied", QUORUM, |cluster| {
         cluster.import("busybox")?;
-        let manifest = with_volume(&shell("kept", 1, COUNTER_SCRIPT), "/data") + "  onNodeLoss: restart\n";
         let manifest =
-            manifest.replace("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
+            with_volume(&shell("kept", 1, COUNTER_SCRIPT), "/data") + "  onNodeLoss: restart\n";
+        let manifest = manifest
+            .replace("mountPath: /data", "mountPath: /data,  replicas: 2, replicationInterval: 5s");
         cluster.apply(&manifest)?;
         let home = cluster.wait_running("kept-0")?.node;
         wait_for_count_above(cluster, 20)?;
         let replicated_at = || {
-            cluster.volumes()?.into_iter().find_map(|volume| volume.copy?.at).context("no volume replica yet")
+            cluster
+                .volumes()?
+                .into_iter()
+                .find_map(|volume| volume.copy?.at)
+                .context("no volume replica yet")
         };
         let first = wait::until("a volume replica", WAIT_TIMEOUT, || Ok(replicated_at().ok()))?;
         let counted = wait_for_count_above(cluster, 0)?;
-        // Wait for two more snapshots, so that the replica's snapshot was taken after the task reached
-        // `counted`.
-        wait::until("a newer snapshot", WAIT_TIMEOUT, || Ok(replicated_at().ok().filter(|at| *at != first)))?;
+        // Wait for two more snapshots, so that the replica's snapshot was taken after the task
+        // reached `counted`.
+        wait::until("a newer snapshot", WAIT_TIMEOUT, || {
+            Ok(replicated_at().ok().filter(|at| *at != first))
+        })?;
         let first = replicated_at()?;
-        wait::until("a newer snapshot", WAIT_TIMEOUT, || Ok(replicated_at().ok().filter(|at| *at != first)))?;
-        // The node loses contact with the schedulers, but can still replicate to the replica's node.
+        wait::until("a newer snapshot", WAIT_TIMEOUT, || {
+            Ok(replicated_at().ok().filter(|at| *at != first))
+        })?;
+        // The node loses contact with the schedulers, but can still replicate to the replica's
+        // node.
         cluster.set_partitioned(&home, true)?;
         wait::until_ok("the task to run on another node", Duration::from_secs(60), || {
             let task = cluster.task("kept-0")?;
@@ -200,7 +221,8 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
         // A task is reported as running before it prints its first line.
         wait_for_count_above(cluster, 0)?;
         let log = cluster.ctl(&["logs", "kept-0"])?;
-        let count = log.lines().next().and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
+        let count =
+            log.lines().next().and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
         ensure!(
             count.is_some_and(|count| count > counted),
             "the count had reached {counted}, but resumed at {count:?}"
@@ -212,21 +234,24 @@ fn task_fails_over_to_volume_replica() -> Result<()> {
     })
 }
 
-/// If the kernel doesn't let the agent grow a mounted file system, the task's status reports that, and the
-/// volume grows at the next restart.
+/// If the kernel doesn't let the agent grow a mounted file system, the task's status reports that,
+/// and the volume grows at the next restart.
 #[test]
 fn volume_grows_without_replacing_task() -> Result<()> {
     with_cluster("growth", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
         let sized = |size: &str| {
-            let volumes =
-                format!("volumes: [{{ name: data, mountPath: /data, size: {size} }}]\n        image:");
-            shell("db", 1, "trap 'exit 0' TERM; while true; do sleep 0.1; done").replace("image:", &volumes)
+            let volumes = format!(
+                "volumes: [{{ name: data, mountPath: /data, size: {size} }}]\n        image:"
+            );
+            shell("db", 1, "trap 'exit 0' TERM; while true; do sleep 0.1; done")
+                .replace("image:", &volumes)
         };
         cluster.apply(&sized("64Mi"))?;
         let before = cluster.wait_running("db-0")?;
         let mebibytes = || -> Result<u64> {
-            let output = cluster.ctl(&["exec", "db-0", "--", "sh", "-c", "df -m /data | tail -1"])?;
+            let output =
+                cluster.ctl(&["exec", "db-0", "--", "sh", "-c", "df -m /data | tail -1"])?;
             Ok(output.split_whitespace().nth(1).context("df")?.parse()?)
         };
         let small = mebibytes()?;
@@ -235,7 +260,10 @@ fn volume_grows_without_replacing_task() -> Result<()> {
             "the volume to grow, or the status to report a pending resize",
             WAIT_TIMEOUT,
             || {
-                let waits = cluster.task("db-0")?.message.contains("will be resized when the task restarts");
+                let waits = cluster
+                    .task("db-0")?
+                    .message
+                    .contains("will be resized when the task restarts");
                 Ok((waits || mebibytes()? > 3 * small).then_some(waits))
             },
         )?;
@@ -253,7 +281,8 @@ fn volume_grows_without_replacing_task() -> Result<()> {
 fn backup_restores_deleted_file() -> Result<()> {
     with_cluster("backup", TWO_NODES, |cluster| {
         cluster.import("busybox")?;
-        let script = "trap 'exit 0' TERM; while sleep 0.05; do echo $((n=n+1)) >> /data/count; done";
+        let script =
+            "trap 'exit 0' TERM; while sleep 0.05; do echo $((n=n+1)) >> /data/count; done";
         let volumes = "volumes: [{ name: data, mountPath: /data, size: 64Mi }]\n        image:";
         cluster.apply(&shell("db", 1, script).replace("image:", volumes))?;
         cluster.wait_running("db-0")?;
@@ -278,16 +307,25 @@ fn backup_restores_deleted_file() -> Result<()> {
         ensure!(refused.contains("BackupSchedule"), "{refused}");
         restic("secret", &["backup", "db-0/data", "--init"])?;
         let size = || {
-            Ok::<_, anyhow::Error>(std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout)
+            Ok::<_, anyhow::Error>(
+                std::process::Command::new("du").arg("-sk").arg(&repo).output()?.stdout,
+            )
         };
-        let first: u64 =
-            String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
+        let first: u64 = String::from_utf8(size()?)?
+            .split_whitespace()
+            .next()
+            .context("du printed no size")?
+            .parse()?;
         restic("secret", &["backup", "--all", "--keep", "2"])?;
-        let second: u64 =
-            String::from_utf8(size()?)?.split_whitespace().next().context("du printed no size")?.parse()?;
+        let second: u64 = String::from_utf8(size()?)?
+            .split_whitespace()
+            .next()
+            .context("du printed no size")?
+            .parse()?;
         ensure!(
             second < first + first / 2,
-            "the second backup wasn't deduplicated: the repository grew from {first} KiB to {second} KiB"
+            "the second backup wasn't deduplicated: the repository grew from {first} KiB to \
+             {second} KiB"
         );
         let refused = restic("guessed", &["restore", "db-0/data"])
             .expect_err("a wrong password must be rejected")
@@ -312,13 +350,15 @@ fn backup_restores_deleted_file() -> Result<()> {
 
 /// Returns a manifest whose container keeps a file in the host path `path` open and appends to it.
 fn host_path_manifest(name: &str, path: &str) -> String {
-    let script = "exec >>/shared/numbers; n=0; while true; do n=$((n+1)); echo $n; sleep 0.05; done";
-    let uses = format!("        hostPaths: [{{ path: {path}, mountPath: /shared }}]\n        resources:");
+    let script =
+        "exec >>/shared/numbers; n=0; while true; do n=$((n+1)); echo $n; sleep 0.05; done";
+    let uses =
+        format!("        hostPaths: [{{ path: {path}, mountPath: /shared }}]\n        resources:");
     shell(name, 1, script).replace("        resources:", &uses)
 }
 
-/// Tasks can use only host paths that their node allows. A task with a host path can migrate only if that
-/// path is shared between the nodes.
+/// Tasks can use only host paths that their node allows. A task with a host path can migrate only
+/// if that path is shared between the nodes.
 #[test]
 fn only_shared_host_paths_migrate() -> Result<()> {
     with_cluster("host-paths", THREE_NODES, |cluster| {
@@ -333,7 +373,8 @@ fn only_shared_host_paths_migrate() -> Result<()> {
         let nodes = cluster.node_names();
         for node in &nodes[..2] {
             crate::shared_paths::mount(cluster, node, &shared, &shared)?;
-            let [shared, own, link] = [&shared, &own, &link].map(|path| format!("{}:rw", path.display()));
+            let [shared, own, link] =
+                [&shared, &own, &link].map(|path| format!("{}:rw", path.display()));
             cluster.configure(
                 node,
                 &format!("shared_paths = [{shared:?}]\nhost_paths = [{own:?}, {link:?}]\n"),
@@ -359,13 +400,17 @@ fn only_shared_host_paths_migrate() -> Result<()> {
             let home = cluster.wait_running(task)?.node;
             nodes[..2].iter().find(|node| **node != home).cloned().context("no second node")
         };
-        let refused = cluster.ctl_refused(&["migrate", "stays-0", "--to", &target("stays-0")?], &[])?;
+        let refused =
+            cluster.ctl_refused(&["migrate", "stays-0", "--to", &target("stays-0")?], &[])?;
         ensure!(refused.contains("is not shared by both nodes"), "{refused}");
         cluster.migrate_and_wait("moves-0", &target("moves-0")?)?;
-        let count =
-            || -> Result<usize> { Ok(std::fs::read_to_string(shared.join("numbers"))?.lines().count()) };
+        let count = || -> Result<usize> {
+            Ok(std::fs::read_to_string(shared.join("numbers"))?.lines().count())
+        };
         let before = count()?;
-        wait::until("more numbers", WAIT_TIMEOUT, || Ok(Some(count()?).filter(|now| *now > before + 20)))?;
+        wait::until("more numbers", WAIT_TIMEOUT, || {
+            Ok(Some(count()?).filter(|now| *now > before + 20))
+        })?;
         let text = std::fs::read_to_string(shared.join("numbers"))?;
         let numbers: Vec<usize> = text.lines().map(str::parse).collect::<Result<_, _>>()?;
         ensure!(numbers.iter().copied().eq(1..=numbers.len()), "{numbers:?}");
@@ -373,8 +418,8 @@ fn only_shared_host_paths_migrate() -> Result<()> {
     })
 }
 
-/// A read-only mount doesn't protect pipes or sockets, so a container gets only the permissions for "other"
-/// on a read-only host path, wherever it is mounted.
+/// A read-only mount doesn't protect pipes or sockets, so a container gets only the permissions for
+/// "other" on a read-only host path, wherever it is mounted.
 #[test]
 fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
     with_cluster("read-only-path", TWO_NODES, |cluster| {
@@ -401,9 +446,13 @@ fn read_only_host_path_exposes_only_world_readable_files() -> Result<()> {
             ensure!(log.starts_with("hosts\n"), "{log}");
             Ok(())
         })?;
-        let refused = cluster.ctl_refused(&["exec", "reader-0", "--", "cat", "/etc/secret"], &[])?;
+        let refused =
+            cluster.ctl_refused(&["exec", "reader-0", "--", "cat", "/etc/secret"], &[])?;
         ensure!(refused.contains("Permission denied"), "{refused}");
-        ensure!(std::fs::read_to_string(dir.join("hosts"))? == "hosts", "the node's own file was replaced");
+        ensure!(
+            std::fs::read_to_string(dir.join("hosts"))? == "hosts",
+            "the node's own file was replaced"
+        );
         Ok(())
     })
 }

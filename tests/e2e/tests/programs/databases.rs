@@ -1,9 +1,11 @@
-//! Redis, Valkey, PostgreSQL, MariaDB, MongoDB and SQLite lose no acknowledged write during migrations.
+//! Redis, Valkey, PostgreSQL, MariaDB, MongoDB and SQLite lose no acknowledged write during
+//! migrations.
 
-use crate::python;
 use anyhow::{Result, ensure};
 use dray_e2e::app_fixture::{AppFixture, AppSpec, DEFAULT_APP, with_app};
 use dray_e2e::postgres;
+
+use crate::python;
 
 const REDIS: AppSpec<'_> = AppSpec {
     name: "redis",
@@ -23,8 +25,8 @@ const REDIS: AppSpec<'_> = AppSpec {
     ..DEFAULT_APP
 };
 
-/// Returns a script that increments a counter with redis-benchmark until `/tmp/stop` exists, then prints the
-/// number of acknowledged increments.
+/// Returns a script that increments a counter with redis-benchmark until `/tmp/stop` exists, then
+/// prints the number of acknowledged increments.
 fn increment_script(ip: impl std::fmt::Display, connections: u32, each: u32) -> String {
     format!(
         "n=0; while [ ! -e /tmp/stop ]; do
@@ -35,12 +37,15 @@ fn increment_script(ip: impl std::fmt::Display, connections: u32, each: u32) -> 
     )
 }
 
-/// Checks that the counter equals the acknowledged increments, and that the append-only file matches the data
-/// in memory.
+/// Checks that the counter equals the acknowledged increments, and that the append-only file
+/// matches the data in memory.
 fn check_redis_data(stage: &AppFixture<'_>, acknowledged: &str) -> Result<()> {
     let cli = format!("redis-cli -h {}", stage.ip()?);
     let counted = stage.run(&format!("{cli} GET load"))?;
-    ensure!(counted.trim() == acknowledged.trim(), "{counted} counted, {acknowledged} acknowledged");
+    ensure!(
+        counted.trim() == acknowledged.trim(),
+        "{counted} counted, {acknowledged} acknowledged"
+    );
     let digest = stage.run(&format!("{cli} DEBUG DIGEST"))?;
     let loaded = stage.run(&format!("{cli} DEBUG LOADAOF && {cli} DEBUG DIGEST"))?;
     ensure!(loaded.trim() == format!("OK\n{}", digest.trim()), "memory {digest}, file {loaded}");
@@ -52,7 +57,8 @@ fn redis_with_append_only_file() -> Result<()> {
     with_app(REDIS, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("redis-cli -h {ip} PING"))?;
-        stage.run(&format!("redis-benchmark -h {ip} -q -t set -n 60000 -r 1000000 -d 1000 -P 16"))?;
+        stage
+            .run(&format!("redis-benchmark -h {ip} -q -t set -n 60000 -r 1000000 -d 1000 -P 16"))?;
         let acknowledged = stage.migrate_under_load(&increment_script(ip, 50, 50_000))?;
         check_redis_data(stage, &acknowledged)
     })
@@ -81,7 +87,8 @@ fn redis_with_bgsave_near_its_limit() -> Result<()> {
 }
 
 fn migrate_during_saves(redis: AppSpec<'_>, pause_seconds: &str) -> Result<()> {
-    let args = &["/etc/redis/redis.conf", "--enable-debug-command", "yes", "--rdb-key-save-delay", "2000"];
+    let args =
+        &["/etc/redis/redis.conf", "--enable-debug-command", "yes", "--rdb-key-save-delay", "2000"];
     with_app(AppSpec { args, ..redis }, |stage| {
         let ip = stage.ip()?;
         let cli = format!("redis-cli -h {ip}");
@@ -101,11 +108,18 @@ fn migrate_during_saves(redis: AppSpec<'_>, pause_seconds: &str) -> Result<()> {
         let acknowledged = stage.migrate_under_load(&format!("{saves} & {increments}; wait"))?;
 
         let counted = stage.run(&format!("{cli} GETDEL load"))?;
-        ensure!(counted.trim() == acknowledged.trim(), "{counted} counted, {acknowledged} acknowledged");
-        ensure!(stage.run(&format!("{cli} DEBUG DIGEST"))? == digest, "the keys in memory have changed");
+        ensure!(
+            counted.trim() == acknowledged.trim(),
+            "{counted} counted, {acknowledged} acknowledged"
+        );
+        ensure!(
+            stage.run(&format!("{cli} DEBUG DIGEST"))? == digest,
+            "the keys in memory have changed"
+        );
 
-        let saved = stage
-            .run(&format!("{cli} DEBUG RELOAD NOSAVE; {cli} DEL load >/dev/null; {cli} DEBUG DIGEST"))?;
+        let saved = stage.run(&format!(
+            "{cli} DEBUG RELOAD NOSAVE; {cli} DEL load >/dev/null; {cli} DEBUG DIGEST"
+        ))?;
         ensure!(saved == format!("OK\n{digest}"), "memory {digest}, file {saved}");
         Ok(())
     })
@@ -113,15 +127,22 @@ fn migrate_during_saves(redis: AppSpec<'_>, pause_seconds: &str) -> Result<()> {
 
 #[test]
 fn valkey_with_io_threads() -> Result<()> {
-    let command =
-        "valkey-server --protected-mode no --io-threads 4 --appendonly yes --enable-debug-command yes";
+    let command = "valkey-server --protected-mode no --io-threads 4 --appendonly yes \
+                   --enable-debug-command yes";
     let command = &command.split(' ').collect::<Vec<_>>();
-    let valkey =
-        AppSpec { name: "valkey", image: "valkey", command, client: "redis", volume: "/data", ..DEFAULT_APP };
+    let valkey = AppSpec {
+        name: "valkey",
+        image: "valkey",
+        command,
+        client: "redis",
+        volume: "/data",
+        ..DEFAULT_APP
+    };
     with_app(valkey, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("redis-cli -h {ip} PING"))?;
-        stage.run(&format!("redis-benchmark -h {ip} -q -t set -n 60000 -r 1000000 -d 1000 -P 16"))?;
+        stage
+            .run(&format!("redis-benchmark -h {ip} -q -t set -n 60000 -r 1000000 -d 1000 -P 16"))?;
         let acknowledged = stage.migrate_under_load(&increment_script(ip, 50, 50_000))?;
         check_redis_data(stage, &acknowledged)
     })
@@ -129,10 +150,23 @@ fn valkey_with_io_threads() -> Result<()> {
 
 #[test]
 fn mongodb_with_journaled_writes() -> Result<()> {
-    let command =
-        &["mongod", "--dbpath", "/data", "--bind_ip_all", "--quiet", "--wiredTigerCacheSizeGB", "0.25"];
-    let mongodb =
-        AppSpec { name: "mongodb", image: "mongodb", command, args: &[], client: "mongodb", ..POSTGRES };
+    let command = &[
+        "mongod",
+        "--dbpath",
+        "/data",
+        "--bind_ip_all",
+        "--quiet",
+        "--wiredTigerCacheSizeGB",
+        "0.25",
+    ];
+    let mongodb = AppSpec {
+        name: "mongodb",
+        image: "mongodb",
+        command,
+        args: &[],
+        client: "mongodb",
+        ..POSTGRES
+    };
     with_app(mongodb, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("nc {ip} 27017 </dev/null"))?;
@@ -172,7 +206,8 @@ fn postgresql_with_500_mb() -> Result<()> {
     })
 }
 
-/// The replica runs in the client's container. It must follow over one connection, and end up with the same data.
+/// The replica runs in the client's container. It must follow over one connection, and end up with
+/// the same data.
 #[test]
 fn postgresql_18_with_streaming_replica() -> Result<()> {
     let start = "initdb --auth=trust --locale=C -D db && echo 'host all,replication all all trust' >>db/pg_hba.conf &&
@@ -201,10 +236,14 @@ fn postgresql_18_with_streaming_replica() -> Result<()> {
         let totals = postgres::query_totals(stage)?;
         postgres::verify_consistency(&postgres::pgbench_stats(stage, &printed, totals)?, totals)?;
         ensure!(ask(stage, &ip, sender)? == before, "the replica had to reconnect");
-        let digest = "SELECT md5(string_agg(abalance::text, ',' ORDER BY aid)) FROM pgbench_accounts";
+        let digest =
+            "SELECT md5(string_agg(abalance::text, ',' ORDER BY aid)) FROM pgbench_accounts";
         let expected = ask(stage, &ip, digest)?;
         stage
-            .run_until_ok(&format!("psql -h localhost -Atc \"{digest}\" | grep {}", expected.trim()))
+            .run_until_ok(&format!(
+                "psql -h localhost -Atc \"{digest}\" | grep {}",
+                expected.trim()
+            ))
             .map(drop)
     })
 }
@@ -219,7 +258,8 @@ const MARIADB: AppSpec<'_> = AppSpec {
     ..DEFAULT_APP
 };
 
-/// In a table of 1,000-byte rows, each client repeatedly updates one row, and inserts a row into a log table.
+/// In a table of 1,000-byte rows, each client repeatedly updates one row, and inserts a row into a
+/// log table.
 #[test]
 fn mariadb_with_eight_clients() -> Result<()> {
     with_app(MARIADB, |stage| {
@@ -230,9 +270,12 @@ fn mariadb_with_eight_clients() -> Result<()> {
             CREATE TABLE stock (id INT PRIMARY KEY, sold INT, text TEXT);
             INSERT INTO stock SELECT seq, 0, REPEAT('x', 1000) FROM seq_1_to_200000\""
         ))?;
-        let queries = "SET @id = FLOOR(1 + RAND() * 200000); UPDATE stock SET sold = sold + 1 WHERE id = @id; INSERT INTO log (text) VALUES ('sold')";
-        let slap =
-            format!("mariadb-slap -h {} -u root --create-schema=shop --no-drop --delimiter=';'", stage.ip()?);
+        let queries = "SET @id = FLOOR(1 + RAND() * 200000); UPDATE stock SET sold = sold + 1 \
+                       WHERE id = @id; INSERT INTO log (text) VALUES ('sold')";
+        let slap = format!(
+            "mariadb-slap -h {} -u root --create-schema=shop --no-drop --delimiter=';'",
+            stage.ip()?
+        );
         let acknowledged = stage.migrate_under_load(&format!(
             "n=0; while [ ! -e /tmp/stop ]; do
                 {slap} --concurrency=8 --number-of-queries=2400 --query=\"{queries}\" >/tmp/out 2>&1 || {{ cat /tmp/out; exit 1; }}
@@ -241,7 +284,8 @@ fn mariadb_with_eight_clients() -> Result<()> {
         ))?;
         let rows = stage.run(&format!("{sql} -e 'SELECT COUNT(*) FROM shop.log'"))?;
         ensure!(rows.trim() == acknowledged.trim(), "{rows} rows, {acknowledged} acknowledged");
-        let checked = stage.run(&format!("mariadb-check -h {} -u root --extended shop", stage.ip()?))?;
+        let checked =
+            stage.run(&format!("mariadb-check -h {} -u root --extended shop", stage.ip()?))?;
         ensure!(
             checked.lines().count() == 2 && checked.lines().all(|line| line.ends_with("OK")),
             "{checked}"
@@ -250,15 +294,15 @@ fn mariadb_with_eight_clients() -> Result<()> {
     })
 }
 
-/// In WAL mode SQLite locks a file that it also maps. If a migration lost that lock, two writers could write
-/// concurrently.
+/// In WAL mode SQLite locks a file that it also maps. If a migration lost that lock, two writers
+/// could write concurrently.
 #[test]
 fn sqlite_with_four_writers_in_wal_mode() -> Result<()> {
     sqlite("wal")
 }
 
-/// In its default journal mode SQLite checks the database file's inode number, and stops writing if the
-/// number changes.
+/// In its default journal mode SQLite checks the database file's inode number, and stops writing if
+/// the number changes.
 #[test]
 fn sqlite_with_four_writers_in_default_mode() -> Result<()> {
     sqlite("delete")

@@ -1,9 +1,11 @@
-//! Programs that identify files by device and inode number. `tests/vm` runs them on separate kernels.
+//! Programs that identify files by device and inode number. `tests/vm` runs them on separate
+//! kernels.
+
+use std::time::Duration;
 
 use anyhow::Result;
 use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 use dray_e2e::identifiers::{FINISH_FILE, SCRIPT, wait_for_finish, wait_for_round};
-use std::time::Duration;
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -1,5 +1,5 @@
-//! Migration preserves the exact state of kernel objects (timers, signals, queues, IPC), and handles memory
-//! that is dirtied faster than it can be sent.
+//! Migration preserves the exact state of kernel objects (timers, signals, queues, IPC), and
+//! handles memory that is dirtied faster than it can be sent.
 
 use anyhow::{Result, ensure};
 use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
@@ -7,7 +7,12 @@ use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 const IDLE_CLIENT_SCRIPT: &str = "while [ ! -e /tmp/stop ]; do sleep 0.2; done";
 
 /// Describes one of Dray's own test binaries, with a busybox client.
-fn test_binary<'a>(name: &'a str, image: &'a str, command: &'a [&'a str], memory: &'a str) -> AppSpec<'a> {
+fn test_binary<'a>(
+    name: &'a str,
+    image: &'a str,
+    command: &'a [&'a str],
+    memory: &'a str,
+) -> AppSpec<'a> {
     AppSpec { name, image, command, args: &[], memory, client: "busybox", ..DEFAULT_APP }
 }
 
@@ -45,8 +50,8 @@ fn timers_queues_signals_and_ipc() -> Result<()> {
     })
 }
 
-/// Checks that a task holding `object` is refused migration with a message containing `says`, and keeps
-/// running unharmed.
+/// Checks that a task holding `object` is refused migration with a message containing `says`, and
+/// keeps running unharmed.
 fn check_blocks_migration(object: &str, expected: &str) -> Result<()> {
     let program = test_binary(object, "dray-state", &["/bin/dray-state"], "64Mi");
     with_app(AppSpec { args: &[object], ..program }, |stage| {
@@ -86,7 +91,8 @@ fn dirty_rate_above_transfer_rate() -> Result<()> {
         let check_command = format!("echo check | nc {} 6379 | head -n 1", stage.ip()?);
         stage.run_until_ok(&format!("{check_command} | grep -x ok"))?;
         let output = stage.migrate_under_load(&format!(
-            "while [ ! -e /tmp/stop ]; do [ \"$({check_command})\" = ok ] || exit 1; n=$((n + 1)); done; echo $n checks"
+            "while [ ! -e /tmp/stop ]; do [ \"$({check_command})\" = ok ] || exit 1; n=$((n + \
+             1)); done; echo $n checks"
         ))?;
         println!("{output}");
         let after = stage.run(&check_command)?;

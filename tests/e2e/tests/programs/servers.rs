@@ -1,10 +1,12 @@
 //! Servers that keep connections open: nginx, Caddy, Java, Node.js, CPython, gunicorn and Jupyter.
 
-use crate::python;
 use anyhow::{Context, Result, ensure};
 use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
-/// Returns a script that runs wrk until `/tmp/stop` exists, then interrupts it and prints its report.
+use crate::python;
+
+/// Returns a script that runs wrk until `/tmp/stop` exists, then interrupts it and prints its
+/// report.
 fn wrk(connections: u32, url: &str) -> String {
     format!(
         "wrk -t 1 -c {connections} -d 3600s --timeout 60s --latency {url} >/tmp/wrk 2>&1 & p=$!
@@ -12,7 +14,8 @@ fn wrk(connections: u32, url: &str) -> String {
     )
 }
 
-/// Returns the number of completed requests in wrk's report. Fails on socket errors or non-2xx responses.
+/// Returns the number of completed requests in wrk's report. Fails on socket errors or non-2xx
+/// responses.
 fn completed_requests(report: &str) -> Result<u64> {
     ensure!(!report.contains("Socket errors") && !report.contains("Non-2xx"), "{report}");
     let line = report.lines().find(|line| line.contains(" requests in "));
@@ -28,8 +31,8 @@ fn number_after(text: &str, word: &str) -> Result<u64> {
     found.with_context(|| format!("no number after {word} in {text:?}"))
 }
 
-/// Checks that the server counted every request that wrk completed, plus at most one per connection and two
-/// extra.
+/// Checks that the server counted every request that wrk completed, plus at most one per connection
+/// and two extra.
 fn check_request_counts(report: &str, served: u64, connections: u64) -> Result<()> {
     let answered = completed_requests(report)?;
     println!(
@@ -61,8 +64,10 @@ fn nginx_with_keep_alive() -> Result<()> {
         let report = stage.migrate_under_load(&wrk(100, &format!("{url}/large.txt")))?;
         stage.expect_pre_restore()?;
         let status = stage.run(&format!("wget -q -O - {url}/status"))?;
-        // nginx's status page has the line `server accepts handled requests`, followed by the numbers.
-        let numbers: Vec<u64> = status.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        // nginx's status page has the line `server accepts handled requests`, followed by the
+        // numbers.
+        let numbers: Vec<u64> =
+            status.split_whitespace().filter_map(|word| word.parse().ok()).collect();
         let [_, accepted, handled, requests, ..] = numbers[..] else { anyhow::bail!("{status}") };
         // Expect wrk's 100 connections, its one probe of the address, and one per wget.
         ensure!(accepted == handled && accepted <= 103, "clients had to reconnect: {status}");
@@ -75,7 +80,8 @@ const JAVA: AppSpec<'_> = AppSpec {
     image: "openjdk",
     command: &["/bin/sh", "-c"],
     args: &[
-        "printf %s \"$0\" >/tmp/Heap.java; exec java -Xms1g -Xmx1g -XX:+AlwaysPreTouch /tmp/Heap.java",
+        "printf %s \"$0\" >/tmp/Heap.java; exec java -Xms1g -Xmx1g -XX:+AlwaysPreTouch \
+         /tmp/Heap.java",
         include_str!("served/Heap.java"),
     ],
     memory: "1600Mi",
@@ -100,7 +106,8 @@ fn java_25_with_zgc() -> Result<()> {
 }
 
 fn java_25(name: &str, collector: &str) -> Result<()> {
-    let start = JAVA.args[0].replace("-Xms1g -Xmx1g", &format!("-Xms2g -Xmx2g -XX:+Use{collector}GC"));
+    let start =
+        JAVA.args[0].replace("-Xms1g -Xmx1g", &format!("-Xms2g -Xmx2g -XX:+Use{collector}GC"));
     serve_and_check(AppSpec {
         name,
         image: "openjdk25",
@@ -138,20 +145,23 @@ fn serve_and_check(server: AppSpec<'_>) -> Result<()> {
 /// The workers share the application's data with the master since their fork.
 #[test]
 fn gunicorn_with_preload() -> Result<()> {
-    let start = "printf %s \"$0\" >app.py; exec python3 -m gunicorn --preload --workers 4 --threads 2 \
-        --keep-alive 600 --timeout 600 --bind :8080 app";
+    let start = "printf %s \"$0\" >app.py; exec python3 -m gunicorn --preload --workers 4 \
+                 --threads 2 --keep-alive 600 --timeout 600 --bind :8080 app";
     let args = &[start, include_str!("served/preloaded.py")];
 
-    with_app(AppSpec { name: "gunicorn", image: "gunicorn", args, memory: "512Mi", ..JAVA }, |stage| {
-        let url = format!("http://{}:8080", stage.ip()?);
-        stage.run_until_ok(&format!("wget -q -O - {url}/check | grep 'forks 4'"))?;
+    with_app(
+        AppSpec { name: "gunicorn", image: "gunicorn", args, memory: "512Mi", ..JAVA },
+        |stage| {
+            let url = format!("http://{}:8080", stage.ip()?);
+            stage.run_until_ok(&format!("wget -q -O - {url}/check | grep 'forks 4'"))?;
 
-        let report = stage.migrate_under_load(&wrk(16, &format!("{url}/")))?;
+            let report = stage.migrate_under_load(&wrk(16, &format!("{url}/")))?;
 
-        let status = stage.run(&format!("wget -q -O - {url}/check"))?;
-        ensure!(status.ends_with("wrong 0 forks 4"), "{status}");
-        check_request_counts(&report, number_after(&status, "requests")?, 16)
-    })
+            let status = stage.run(&format!("wget -q -O - {url}/check"))?;
+            ensure!(status.ends_with("wrong 0 forks 4"), "{status}");
+            check_request_counts(&report, number_after(&status, "requests")?, 16)
+        },
+    )
 }
 
 /// Caddy is written in Go.
@@ -176,7 +186,8 @@ fn caddy_with_keep_alive() -> Result<()> {
 #[test]
 fn jupyter_in_mid_computation() -> Result<()> {
     let command = &["jupyter", "server", "--ip=0.0.0.0", "--IdentityProvider.token=secret"];
-    let jupyter = AppSpec { name: "jupyter", image: "jupyter", command, client: "jupyter", ..DEFAULT_APP };
+    let jupyter =
+        AppSpec { name: "jupyter", image: "jupyter", command, client: "jupyter", ..DEFAULT_APP };
     with_app(jupyter, |stage| {
         let ip = stage.ip()?;
         stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:8888/api"))?;
@@ -211,11 +222,12 @@ fn dask_in_mid_computation() -> Result<()> {
     })
 }
 
-/// Chromium keeps a dozen SQLite databases in its profile. It listens only on loopback, so `nc` forwards the port.
+/// Chromium keeps a dozen SQLite databases in its profile. It listens only on loopback, so `nc`
+/// forwards the port.
 #[test]
 fn chromium_with_a_running_page() -> Result<()> {
-    let script = "nc -ll -p 9000 -e nc 127.0.0.1 9222 & \
-        exec chromium --headless --no-sandbox --disable-gpu --remote-debugging-port=9222 --user-data-dir=/data/profile";
+    let script = "nc -ll -p 9000 -e nc 127.0.0.1 9222 & exec chromium --headless --no-sandbox \
+                  --disable-gpu --remote-debugging-port=9222 --user-data-dir=/data/profile";
     let command = &["sh", "-c", script];
     let chromium = AppSpec {
         name: "chromium",
@@ -231,7 +243,9 @@ fn chromium_with_a_running_page() -> Result<()> {
         stage.run_until_ok(&format!("wget -q -O /dev/null http://{ip}:9000/json"))?;
         println!("{}", stage.migrate_under_load(&python(include_str!("served/browser.py"), ip))?);
         let is_stored = "grep -q after-migrations /data/profile/Default/Cookies";
-        stage.run_in_app(&format!("timeout 90 sh -c 'until {is_stored}; do sleep 1; done'")).map(drop)
+        stage
+            .run_in_app(&format!("timeout 90 sh -c 'until {is_stored}; do sleep 1; done'"))
+            .map(drop)
     })
 }
 
@@ -304,7 +318,10 @@ fn cpython_with_200_threads() -> Result<()> {
         let before = number_after(&stage.run(&format!("wget -q -O - {url}"))?, "requests")?;
         let report = stage.migrate_under_load(&wrk(16, &url))?;
         let status = stage.run(&format!("wget -q -O - {url}"))?;
-        ensure!(status.starts_with("threads 200 ") && status.trim().ends_with("wrong 0"), "{status}");
+        ensure!(
+            status.starts_with("threads 200 ") && status.trim().ends_with("wrong 0"),
+            "{status}"
+        );
         ensure!(number_after(&status, "spread")? <= 1, "{status}");
         check_request_counts(&report, number_after(&status, "requests")? - before, 16)
     })

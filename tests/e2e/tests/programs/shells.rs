@@ -3,8 +3,8 @@
 use anyhow::{Result, ensure};
 use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
-/// Script that passes numbers through four processes and three full pipes. The last process verifies the
-/// sequence.
+/// Script that passes numbers through four processes and three full pipes. The last process
+/// verifies the sequence.
 const PIPELINE: &str = r#"
 seq 1 1000000000 \
     | awk '{ print $1, $1 * 2 }' \
@@ -12,8 +12,8 @@ seq 1 1000000000 \
     | awk -F: 'NF != 2 || $1 != NR || $2 != 2 * NR { bad++ } NR % 20000 == 0 { print "lines", NR, "bad", bad + 0; fflush() }'
 "#;
 
-/// Script with four loops that constantly fork, wait and leave orphans for init. Each loop verifies its
-/// children's results.
+/// Script with four loops that constantly fork, wait and leave orphans for init. Each loop verifies
+/// its children's results.
 const FORKS: &str = r#"
 loop() {
     n=0 bad=0
@@ -30,8 +30,8 @@ loop 1 & loop 2 & loop 3 &
 loop 4
 "#;
 
-/// Script with two loops that write to a volume as fast as possible, and verify each file by reading it back
-/// from disk.
+/// Script with two loops that write to a volume as fast as possible, and verify each file by
+/// reading it back from disk.
 const WRITERS: &str = r#"
 loop() {
     n=0 bad=0
@@ -49,7 +49,15 @@ loop 2
 
 /// Describes a self-checking busybox script that serves no client.
 fn standalone<'a>(name: &'a str, command: &'a [&'a str]) -> AppSpec<'a> {
-    AppSpec { name, image: "busybox", command, args: &[], memory: "256Mi", client: "busybox", ..DEFAULT_APP }
+    AppSpec {
+        name,
+        image: "busybox",
+        command,
+        args: &[],
+        memory: "256Mi",
+        client: "busybox",
+        ..DEFAULT_APP
+    }
 }
 
 const IDLE_CLIENT_SCRIPT: &str = "while [ ! -e /tmp/stop ]; do sleep 0.2; done";
@@ -67,8 +75,11 @@ fn shell_pipeline() -> Result<()> {
 
 #[test]
 fn writers_that_saturate_a_volume() -> Result<()> {
-    let program =
-        AppSpec { volume: "/data", budget: "1s", ..standalone("writers", &["/bin/sh", "-c", WRITERS]) };
+    let program = AppSpec {
+        volume: "/data",
+        budget: "1s",
+        ..standalone("writers", &["/bin/sh", "-c", WRITERS])
+    };
     with_app(program, |stage| {
         stage.wait_for_progress()?;
         stage.migrate_under_load(IDLE_CLIENT_SCRIPT)?;

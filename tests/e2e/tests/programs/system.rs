@@ -3,42 +3,61 @@
 use anyhow::{Result, ensure};
 use dray_e2e::app_fixture::{AppSpec, DEFAULT_APP, with_app};
 
-const DEBIAN: AppSpec<'_> =
-    AppSpec { name: "debian", image: "debian", client: "debian", budget: "1s", systemd: true, ..DEFAULT_APP };
+const DEBIAN: AppSpec<'_> = AppSpec {
+    name: "debian",
+    image: "debian",
+    client: "debian",
+    budget: "1s",
+    systemd: true,
+    ..DEFAULT_APP
+};
 
-/// Prints what must stay the same: the state of the system, systemd's warnings, and each service's process, cgroup and invocation.
+/// Prints what must stay the same: the state of the system, systemd's warnings, and each service's
+/// process, cgroup and invocation.
 const STATE: &str = "systemctl is-system-running --wait; systemctl --failed --no-legend; \
-    journalctl --quiet --priority warning _PID=1; \
-    for unit in ssh cron systemd-journald dbus; do \
-        systemctl show $unit -p ActiveState,MainPID,InvocationID; grep 0:: /proc/$(systemctl show $unit -P MainPID)/cgroup; done";
+                     journalctl --quiet --priority warning _PID=1; for unit in ssh cron \
+                     systemd-journald dbus; do systemctl show $unit -p \
+                     ActiveState,MainPID,InvocationID; grep 0:: /proc/$(systemctl show $unit -P \
+                     MainPID)/cgroup; done";
 
 /// Runs a transient unit for each number that it reads, and then counts their lines in the journal.
-const UNITS: &str = "while read number; do systemd-run --quiet --wait --unit job-$number logger -t job $number || exit; done; \
-    journalctl --sync; echo $(journalctl -t job -o cat | sort -u | wc -l) lines";
+const UNITS: &str = "while read number; do systemd-run --quiet --wait --unit job-$number logger \
+                     -t job $number || exit; done; journalctl --sync; echo $(journalctl -t job -o \
+                     cat | sort -u | wc -l) lines";
 
 #[test]
 fn debian_with_systemd() -> Result<()> {
     with_app(DEBIAN, |stage| {
-        let key = stage
-            .run("mkdir -p /root/.ssh; ssh-keygen -q -N '' -f /root/.ssh/id_ed25519; cat /root/.ssh/*.pub")?;
-        stage.run_in_app(&format!("mkdir -p /root/.ssh; echo '{key}' >/root/.ssh/authorized_keys"))?;
+        let key = stage.run(
+            "mkdir -p /root/.ssh; ssh-keygen -q -N '' -f /root/.ssh/id_ed25519; cat \
+             /root/.ssh/*.pub",
+        )?;
+        stage.run_in_app(&format!(
+            "mkdir -p /root/.ssh; echo '{key}' >/root/.ssh/authorized_keys"
+        ))?;
         let ssh = format!("ssh -o StrictHostKeyChecking=accept-new {}", stage.ip()?);
         let before = stage.run_until_ok(&format!("{ssh} '{STATE}'"))?;
         ensure!(
             before.starts_with("running") && before.contains("0::/system.slice/cron.service"),
             "{before}"
         );
-        let numbers =
-            "n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n; sleep 0.3; done; echo $n >/tmp/count";
+        let numbers = "n=0; until [ -e /tmp/stop ]; do n=$((n + 1)); echo $n; sleep 0.3; done; \
+                       echo $n >/tmp/count";
         let report = stage.migrate_under_load(&format!("({numbers}) | {ssh} '{UNITS}'"))?;
-        ensure!(report.trim() == format!("{} lines", stage.run("cat /tmp/count")?.trim()), "{report}");
+        ensure!(
+            report.trim() == format!("{} lines", stage.run("cat /tmp/count")?.trim()),
+            "{report}"
+        );
         let after = stage.run(&format!("{ssh} '{STATE}'"))?;
         ensure!(after == before, "{before}\n{after}");
         stage.run(&format!(
-            "{ssh} 'systemctl restart cron && echo \"* * * * * root touch /run/cron-ran\" >/etc/cron.d/test'"
+            "{ssh} 'systemctl restart cron && echo \"* * * * * root touch /run/cron-ran\" \
+             >/etc/cron.d/test'"
         ))?;
         stage
-            .run(&format!("{ssh} 'timeout 150 sh -c \"until [ -e /run/cron-ran ]; do sleep 1; done\"'"))
+            .run(&format!(
+                "{ssh} 'timeout 150 sh -c \"until [ -e /run/cron-ran ]; do sleep 1; done\"'"
+            ))
             .map(drop)
     })
 }

@@ -1,14 +1,15 @@
-//! Rolling upgrade of a running cluster, one machine at a time, while a client stays connected to a migrating
-//! task (`make test-upgrade`).
+//! Rolling upgrade of a running cluster, one machine at a time, while a client stays connected to a
+//! migrating task (`make test-upgrade`).
 //!
 //! The same binaries simulate the next release; see `dray_proto::version`.
+
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::CounterClient;
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, redis, shell};
 use dray_e2e::wait;
-use std::time::Duration;
 
 const THREE_MACHINES: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,7 +30,8 @@ fn rolling_upgrade_under_load() -> Result<()> {
                 "the cluster version increased before {machine} was upgraded"
             );
             upgrade(cluster, &machine)?;
-            migrate_to_every_node(cluster, &client).with_context(|| format!("after upgrading {machine}"))?;
+            migrate_to_every_node(cluster, &client)
+                .with_context(|| format!("after upgrading {machine}"))?;
         }
         wait_for_next_version(cluster)?;
         migrate_to_every_node(cluster, &client).context("at the new cluster version")?;
@@ -49,13 +51,17 @@ fn upgrade(cluster: &Cluster, machine: &str) -> Result<()> {
     cluster.restart(&machine.replace("node", "scheduler"))?;
     cluster.restart(machine)?;
     wait::until_ok("all nodes to be ready", WAIT_TIMEOUT, || {
-        ensure!(cluster.nodes()?.iter().all(|node| node.liveness == "ready"), "{:?}", cluster.nodes()?);
+        ensure!(
+            cluster.nodes()?.iter().all(|node| node.liveness == "ready"),
+            "{:?}",
+            cluster.nodes()?
+        );
         Ok(())
     })
 }
 
-/// Migrates Redis to each node, checking that the connected client keeps working and that new connections
-/// reach Redis.
+/// Migrates Redis to each node, checking that the connected client keeps working and that new
+/// connections reach Redis.
 fn migrate_to_every_node(cluster: &Cluster, client: &CounterClient) -> Result<()> {
     for target in cluster.node_names() {
         let source = cluster.wait_running("redis-0")?.node;
@@ -71,14 +77,17 @@ fn migrate_to_every_node(cluster: &Cluster, client: &CounterClient) -> Result<()
     Ok(())
 }
 
-/// Checks that the containers started before the upgrade, one per node, support `exec` and `logs` and can
-/// reach Redis.
+/// Checks that the containers started before the upgrade, one per node, support `exec` and `logs`
+/// and can reach Redis.
 fn check_reachable(cluster: &Cluster) -> Result<()> {
     let ping = format!("echo PING | nc -w 5 {} 6379", cluster.task("redis-0")?.ip);
     for task in ["counter-0", "counter-1", "counter-2"] {
         let reply = cluster.ctl(&["exec", task, "--", "sh", "-c", &ping])?;
         ensure!(reply.trim() == "+PONG", "{task} got the reply {reply:?}");
-        ensure!(cluster.ctl(&["logs", task, "--tail", "1"])?.starts_with("count "), "{task} has no log");
+        ensure!(
+            cluster.ctl(&["logs", task, "--tail", "1"])?.starts_with("count "),
+            "{task} has no log"
+        );
     }
     Ok(())
 }
@@ -97,15 +106,17 @@ fn cluster_version(cluster: &Cluster) -> Result<u64> {
     status["clusterVersion"].as_u64().context("the status has no cluster version")
 }
 
-/// Checks that an agent downgraded after the cluster version increased logs both protocol versions, and
-/// rejoins once it is upgraded.
+/// Checks that an agent downgraded after the cluster version increased logs both protocol versions,
+/// and rejoins once it is upgraded.
 fn check_old_agent_is_rejected(cluster: &mut Cluster, client: &CounterClient) -> Result<()> {
     cluster.simulate_next_release(false);
     cluster.restart("node-1")?;
     wait::until_ok("the old agent to log the version mismatch", WAIT_TIMEOUT, || {
         let log = cluster.log("node-1")?;
         ensure!(
-            log.contains("supports version 1 of the agent protocol, but the cluster uses version 2"),
+            log.contains(
+                "supports version 1 of the agent protocol, but the cluster uses version 2"
+            ),
             "{log}"
         );
         Ok(())

@@ -1,8 +1,13 @@
-//! Benchmarks the production load balancer: its results on traces of real clusters, and the duration of a
-//! balancing round in a large cluster.
+//! Benchmarks the production load balancer: its results on traces of real clusters, and the
+//! duration of a balancing round in a large cluster.
 //!
 //! Usage: `dray-replay [DIRECTORY [usage|openb|scale]...]`. The traces aren't in the repository;
 //! docs/load-balancing.md lists them.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+use std::path::Path;
+use std::time::Instant;
 
 use anyhow::{Context, Result};
 use dray_model::balancer::BalancerMode;
@@ -10,13 +15,9 @@ use dray_model::placement::CountedResources;
 use dray_scheduler_core::balance::{RebalanceTrigger, balance};
 use dray_sim::load::{ClusterModel, DayTrace, NumpyRng, Replay, index_of};
 use serde_json::json;
-use std::collections::BTreeMap;
-use std::io::Read;
-use std::path::Path;
-use std::time::Instant;
 
-/// Steps in the first hour, when the balancer corrects the usage-blind initial placement. Migrations in this
-/// hour are counted; unserved demand isn't.
+/// Steps in the first hour, when the balancer corrects the usage-blind initial placement.
+/// Migrations in this hour are counted; unserved demand isn't.
 const WARM_UP_STEPS: usize = 12;
 const STEPS: usize = 288;
 
@@ -25,7 +26,8 @@ fn main() -> Result<()> {
     let wants = |part: &str| arguments.len() < 2 || arguments[1..].iter().any(|word| word == part);
     match arguments.first().map(Path::new).filter(|dir| dir.is_dir()) {
         None => println!(
-            "no traces found: set TRACES to their directory (see docs/load-balancing.md); measuring only the duration of a balancing round"
+            "no traces found: set TRACES to their directory (see docs/load-balancing.md); \
+             measuring only the duration of a balancing round"
         ),
         Some(dir) => {
             wants("usage").then(|| usage(&dir.join("usage"))).transpose()?;
@@ -41,11 +43,16 @@ fn usage(dir: &Path) -> Result<()> {
         "trace", "mode", "unserved", "migrations/task/day", "back within 1 h", "nodes in use"
     );
     for kind in ["planetlab", "google", "bitbrains"] {
-        let mut files: Vec<_> = std::fs::read_dir(dir)?.flatten().map(|entry| entry.path()).collect();
-        files.retain(|file| file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(kind)));
-        for (mode, peak) in
-            [(BalancerMode::Off, 0.95), (BalancerMode::Auto, 0.95), (BalancerMode::Consolidate, 0.8)]
-        {
+        let mut files: Vec<_> =
+            std::fs::read_dir(dir)?.flatten().map(|entry| entry.path()).collect();
+        files.retain(|file| {
+            file.file_name().is_some_and(|name| name.to_string_lossy().starts_with(kind))
+        });
+        for (mode, peak) in [
+            (BalancerMode::Off, 0.95),
+            (BalancerMode::Auto, 0.95),
+            (BalancerMode::Consolidate, 0.8),
+        ] {
             let mut sum = [0.0; 7];
             for file in &files {
                 let day = read_day(file, kind, peak).with_context(|| file.display().to_string())?;
@@ -59,7 +66,8 @@ fn usage(dir: &Path) -> Result<()> {
             let returns = 100.0 * returns / migrations.max(1.0);
             let in_use = 100.0 * in_use / nodes;
             println!(
-                "{kind:<10} {mode:<12} {unserved:>7.3} % {rate:>20.3} {returns:>16.1} % {in_use:>11.0} %"
+                "{kind:<10} {mode:<12} {unserved:>7.3} % {rate:>20.3} {returns:>16.1} % \
+                 {in_use:>11.0} %"
             );
         }
     }
@@ -89,8 +97,8 @@ fn rows(text: &str) -> Vec<Vec<&str>> {
     text.lines().skip(1).map(|line| line.split(',').collect()).collect()
 }
 
-/// Loads a one-day trace, with enough identical nodes that peak demand is at most the fraction `peak` of
-/// total capacity. The initial placement spreads requests evenly.
+/// Loads a one-day trace, with enough identical nodes that peak demand is at most the fraction
+/// `peak` of total capacity. The initial placement spreads requests evenly.
 #[expect(clippy::cast_possible_truncation, reason = "sizes and counts are far from the limits")]
 fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
     let mut text = String::new();
@@ -105,18 +113,23 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
     let mut requests = Vec::new();
     for task in rows(&text).chunks(lines) {
         let series = |row: &[&str]| {
-            row[row.len() - STEPS..].iter().map(|cell| cell.parse()).collect::<Result<Vec<f64>, _>>()
+            row[row.len() - STEPS..]
+                .iter()
+                .map(|cell| cell.parse())
+                .collect::<Result<Vec<f64>, _>>()
         };
         let cpu = series(&task[0])?;
         let memory = series(&task[lines - 1])?;
         let gib = |sample: f64| if lines == 1 { 1.0 } else { sample * per_memory };
-        let step =
-            |(cpu, memory): (f64, f64)| ((cpu * per_cpu) as f32, (gib(memory) * f64::from(1 << 30)) as u64);
+        let step = |(cpu, memory): (f64, f64)| {
+            ((cpu * per_cpu) as f32, (gib(memory) * f64::from(1 << 30)) as u64)
+        };
         demand.push(cpu.into_iter().zip(memory).map(step).collect::<Vec<_>>());
         requests.push(if kind == "bitbrains" { task[0][2].parse::<f64>()? / 2600.0 } else { 1.0 });
     }
-    let highest =
-        (0..STEPS).map(|step| demand.iter().map(|task| f64::from(task[step].0)).sum()).fold(0.0, f64::max);
+    let highest = (0..STEPS)
+        .map(|step| demand.iter().map(|task| f64::from(task[step].0)).sum())
+        .fold(0.0, f64::max);
     let nodes = (highest / peak / cores as f64).ceil() as usize;
     let mut start = vec![0; demand.len()];
     let mut taken = vec![0.0_f64; nodes];
@@ -132,14 +145,16 @@ fn read_day(file: &Path, kind: &str, peak: f64) -> Result<DayTrace> {
 /// Resource amounts: CPU in millicores, memory in MiB, and GPU in thousandths.
 type Size = [u64; 3];
 
-/// Measures how much of Alibaba's cluster is allocated when the first task can't be placed. A node's GPUs
-/// count as one pool.
+/// Measures how much of Alibaba's cluster is allocated when the first task can't be placed. A
+/// node's GPUs count as one pool.
 fn openb(dir: &Path) -> Result<()> {
     let read = |name: &str, size: fn(&[u64]) -> Size| -> Result<Vec<Size>> {
         let text = std::fs::read_to_string(dir.join(name)).with_context(|| name.to_owned())?;
         Ok(rows(&text)
             .iter()
-            .map(|row| size(&row[1..].iter().map_while(|cell| cell.parse().ok()).collect::<Vec<_>>()))
+            .map(|row| {
+                size(&row[1..].iter().map_while(|cell| cell.parse().ok()).collect::<Vec<_>>())
+            })
             .collect())
     };
     let nodes = read("openb_node_list_all_node.csv", |row| [row[0], row[1], row[2] * 1000])?;
@@ -175,15 +190,17 @@ fn fit(mut free: Vec<Size>, tasks: &[Size], waste: fn(Size) -> u64) -> usize {
                 node[2].checked_sub(task[2])?,
             ])
         };
-        let best =
-            free.iter_mut().filter_map(|node| Some((left(node)?, node))).min_by_key(|(left, _)| waste(*left));
+        let best = free
+            .iter_mut()
+            .filter_map(|node| Some((left(node)?, node)))
+            .min_by_key(|(left, _)| waste(*left));
         best.map(|(left, node)| *node = left).is_some()
     };
     tasks.iter().take_while(place).count()
 }
 
-/// Places tasks with Dray's planner. Returns how many fit without migrations, how many fit with migrations,
-/// and the number of migrations.
+/// Places tasks with Dray's planner. Returns how many fit without migrations, how many fit with
+/// migrations, and the number of migrations.
 fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
     let mut model = ClusterModel::default();
     let mut first = None;
@@ -192,9 +209,11 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
         model.add_node(*cpu, mib << 20, [("gpu".into(), *gpu)].into());
     }
     for (index, [cpu, mib, gpu]) in tasks.iter().enumerate() {
-        let requests = json!({"cpu": format!("{cpu}m"), "memory": (*mib > 0).then(|| format!("{mib}Mi"))});
-        let is_accepted =
-            model.add_workload(index, 1, &requests, json!({"countedResources": {"gpu": gpu}})).is_ok();
+        let requests =
+            json!({"cpu": format!("{cpu}m"), "memory": (*mib > 0).then(|| format!("{mib}Mi"))});
+        let is_accepted = model
+            .add_workload(index, 1, &requests, json!({"countedResources": {"gpu": gpu}}))
+            .is_ok();
         model.settle();
         if is_accepted && model.state.waiting().next().is_some() {
             first.get_or_insert(index);
@@ -209,7 +228,8 @@ fn allocate(nodes: &[Size], tasks: &[Size]) -> (usize, usize, usize) {
     (first.unwrap_or(tasks.len()), tasks.len(), migrations)
 }
 
-/// Times one balancing round with 5,000 nodes and 50,000 tasks, where a tenth of the nodes are overloaded.
+/// Times one balancing round with 5,000 nodes and 50,000 tasks, where a tenth of the nodes are
+/// overloaded.
 fn scale() -> Result<()> {
     const NODES: usize = 5_000;
     for replicas in [100, 5_000] {
@@ -218,10 +238,18 @@ fn scale() -> Result<()> {
             model.add_node(16_000, 64 << 30, CountedResources::new());
         }
         for index in 0..50_000 / replicas {
-            let name =
-                model.add_workload(index, u32::try_from(replicas)?, &json!({"cpu": "100m"}), json!({}))?;
+            let name = model.add_workload(
+                index,
+                u32::try_from(replicas)?,
+                &json!({"cpu": "100m"}),
+                json!({}),
+            )?;
             (0..replicas).try_for_each(|slot| {
-                anyhow::Ok(model.place(&name, u32::try_from(slot)?, (index * replicas + slot) % NODES)?)
+                anyhow::Ok(model.place(
+                    &name,
+                    u32::try_from(slot)?,
+                    (index * replicas + slot) % NODES,
+                )?)
             })?;
         }
         let is_hot = |task: &dray_model::TaskId| {
@@ -232,15 +260,17 @@ fn scale() -> Result<()> {
             let started = Instant::now();
             let loads = model.loads();
             let summed = started.elapsed();
-            let planned =
-                balance(&model.state, &loads, model.now_ms, RebalanceTrigger::Automatic).migrations.len();
+            let planned = balance(&model.state, &loads, model.now_ms, RebalanceTrigger::Automatic)
+                .migrations
+                .len();
             (started.elapsed(), summed, planned)
         };
         let mut rounds = [(); 9].map(round);
         rounds.sort();
         let (took, summed, planned) = rounds[4];
         println!(
-            "balancing round with 5,000 nodes and {replicas} replicas per workload: {took:.0?} ({summed:.0?} to aggregate loads), {planned} migrations"
+            "balancing round with 5,000 nodes and {replicas} replicas per workload: {took:.0?} \
+             ({summed:.0?} to aggregate loads), {planned} migrations"
         );
     }
     Ok(())

@@ -1,13 +1,14 @@
-//! Simulates taking a checkpoint: the task is frozen briefly, and the file is written completely or not at
-//! all.
+//! Simulates taking a checkpoint: the task is frozen briefly, and the file is written completely or
+//! not at all.
 
-use super::{Node, SavedCheckpoint};
-use crate::fabric::Fabric;
-use crate::kernel::ContainerState;
 use dray_agent_core::InstanceEvent;
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats};
 use dray_model::ids::InstanceId;
+
+use super::{Node, SavedCheckpoint};
+use crate::fabric::Fabric;
+use crate::kernel::ContainerState;
 
 impl Node {
     pub(super) fn capture(
@@ -16,8 +17,11 @@ impl Node {
         order: &CheckpointAssignment,
         fabric: &mut Fabric,
     ) -> InstanceEvent {
-        let failed = |frozen| InstanceEvent::CaptureFailed { message: "injected failure".into(), frozen };
-        let CheckpointAction::Take { leave_running, .. } = order.action else { return failed(false) };
+        let failed =
+            |frozen| InstanceEvent::CaptureFailed { message: "injected failure".into(), frozen };
+        let CheckpointAction::Take { leave_running, .. } = order.action else {
+            return failed(false);
+        };
         if self.state(id) != Some(ContainerState::Running) || fabric.rng.chance(100) {
             return failed(false);
         }

@@ -1,11 +1,13 @@
 //! Checkpoint files on a simulated node's disk. They survive agent restarts and reboots.
 
+use std::collections::BTreeMap;
+
+use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
+use dray_model::ids::CheckpointName;
+
 use super::{Node, NodeTimer, PeerMessage, number_of_address};
 use crate::fabric::Fabric;
 use crate::kernel::{Container, Memory};
-use dray_model::assignment::{CheckpointAction, CheckpointAssignment};
-use dray_model::ids::CheckpointName;
-use std::collections::BTreeMap;
 
 /// Interval between scans for missing checkpoint files.
 const FILE_SYNC_INTERVAL_MS: u64 = 400;
@@ -26,9 +28,13 @@ impl SavedCheckpoint {
         SavedCheckpoint { digest, execution_id, counter, memory }
     }
 
-    /// Restores a container from this checkpoint, under a fresh execution ID that has the original's memory
-    /// write pattern.
-    pub(super) fn restore(&self, mut fresh: impl FnMut() -> u64, lease_ms: Option<u64>) -> Container {
+    /// Restores a container from this checkpoint, under a fresh execution ID that has the
+    /// original's memory write pattern.
+    pub(super) fn restore(
+        &self,
+        mut fresh: impl FnMut() -> u64,
+        lease_ms: Option<u64>,
+    ) -> Container {
         let mut life = fresh();
         while !Container::same_write_pattern(life, self.execution_id) {
             life = fresh();
@@ -71,7 +77,11 @@ impl Node {
         for order in missing {
             let holders: Vec<u64> = order.holders.iter().filter_map(number_of_address).collect();
             if let Some(holder) = fabric.rng.pick(&holders).filter(|holder| *holder != self.id) {
-                self.send_to_peer(holder, PeerMessage::FileRequest { name: order.checkpoint }, fabric);
+                self.send_to_peer(
+                    holder,
+                    PeerMessage::FileRequest { name: order.checkpoint },
+                    fabric,
+                );
             }
         }
     }
@@ -84,11 +94,17 @@ impl Node {
     }
 
     /// Stores a received checkpoint file if it is still assigned and its digest matches.
-    pub(super) fn store_file(&mut self, name: CheckpointName, saved: SavedCheckpoint, fabric: &mut Fabric) {
-        let wanted = self.assignment.checkpoints.get(&name).is_some_and(|order| match &order.action {
-            CheckpointAction::Keep { file } => file.digest == saved.digest,
-            CheckpointAction::Take { .. } => false,
-        });
+    pub(super) fn store_file(
+        &mut self,
+        name: CheckpointName,
+        saved: SavedCheckpoint,
+        fabric: &mut Fabric,
+    ) {
+        let wanted =
+            self.assignment.checkpoints.get(&name).is_some_and(|order| match &order.action {
+                CheckpointAction::Keep { file } => file.digest == saved.digest,
+                CheckpointAction::Take { .. } => false,
+            });
         if wanted {
             self.checkpoint_files.insert(name, saved);
             self.act(fabric);
@@ -108,6 +124,9 @@ impl Node {
     }
 
     pub(super) fn digests(&self) -> BTreeMap<CheckpointName, String> {
-        self.checkpoint_files.iter().map(|(name, saved)| (name.clone(), saved.digest.clone())).collect()
+        self.checkpoint_files
+            .iter()
+            .map(|(name, saved)| (name.clone(), saved.digest.clone()))
+            .collect()
     }
 }

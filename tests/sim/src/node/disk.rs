@@ -1,12 +1,14 @@
 //! Volumes on a simulated node's disk. They survive agent restarts and reboots.
 
-use super::{FromNode, Node, PeerMessage, name, number_of_address};
-use crate::fabric::Fabric;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::VolumeDir;
 use dray_model::assignment::{ReplicaReport, ReplicationOutcome, TaskAssignment, VolumeAction};
 use dray_model::ids::InstanceId;
 use dray_model::migration::Side;
-use std::collections::{BTreeMap, BTreeSet};
+
+use super::{FromNode, Node, PeerMessage, name, number_of_address};
+use crate::fabric::Fabric;
 
 /// The simulated contents of a volume: the number of times a container has started with it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,8 +23,8 @@ pub struct SnapshotPart {
 }
 
 impl Node {
-    /// Simulates a starting container's write to its volumes. Returns false if a volume that should exist is
-    /// missing.
+    /// Simulates a starting container's write to its volumes. Returns false if a volume that should
+    /// exist is missing.
     pub(super) fn write_volume(&mut self, task: &TaskAssignment) -> bool {
         let has_volumes = task.template.has_volumes();
         let written = match task.volumes.first().filter(|_| has_volumes) {
@@ -32,7 +34,8 @@ impl Node {
             None => return true,
         };
         written.0 += 1;
-        // All volumes of a task get the same value, so a difference reveals an inconsistent snapshot.
+        // All volumes of a task get the same value, so a difference reveals an inconsistent
+        // snapshot.
         let written = *written;
         self.volumes.extend(task.volumes.iter().map(|volume| (volume.dir.clone(), written)));
         true
@@ -46,13 +49,21 @@ impl Node {
 
     /// Stores the volume contents of an instance that is migrating in.
     pub(super) fn store_volumes(&mut self, id: &InstanceId, written: Option<VolumeContents>) {
-        let mut incoming =
-            self.assignment.migrations.values().filter(|m| m.side == Side::Target && m.task.task == id.task);
-        let dirs = incoming.next().into_iter().flat_map(|m| &m.task.volumes).map(|volume| volume.dir.clone());
+        let mut incoming = self
+            .assignment
+            .migrations
+            .values()
+            .filter(|m| m.side == Side::Target && m.task.task == id.task);
+        let dirs = incoming
+            .next()
+            .into_iter()
+            .flat_map(|m| &m.task.volumes)
+            .map(|volume| volume.dir.clone());
         self.volumes.extend(dirs.filter_map(|dir| Some((dir, written?))));
     }
 
-    /// Removes the volumes that the assignment discards, unless a local container may still use them.
+    /// Removes the volumes that the assignment discards, unless a local container may still use
+    /// them.
     pub(super) fn discard_volumes(&mut self, fabric: &mut Fabric) {
         for dir in self.removable_volumes() {
             if self.volumes.remove(&dir).is_some() {
@@ -64,11 +75,13 @@ impl Node {
     /// Returns the discarded volumes that are safe to remove or already gone.
     pub(super) fn removable_volumes(&self) -> BTreeSet<VolumeDir> {
         let leaving = || self.kernel.containers.keys().filter(|id| self.assigned(id).is_none());
-        let is_used =
-            |dir: &VolumeDir| leaving().any(|id| dir.as_str().starts_with(&format!("{}.", id.task)));
+        let is_used = |dir: &VolumeDir| {
+            leaving().any(|id| dir.as_str().starts_with(&format!("{}.", id.task)))
+        };
         let orders = self.assignment.volumes.iter().filter(|_| self.agent.is_current);
-        let orders =
-            orders.filter(|(_, assignment)| **assignment == VolumeAction::Discard).map(|(dir, _)| dir);
+        let orders = orders
+            .filter(|(_, assignment)| **assignment == VolumeAction::Discard)
+            .map(|(dir, _)| dir);
         orders.filter(|dir| !is_used(dir)).cloned().collect()
     }
 
@@ -77,7 +90,13 @@ impl Node {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (dir, assignment) in &self.assignment.volumes {
             if let VolumeAction::Send {
-                to, replica_dir, group, generation, idle, unused_size_bytes, ..
+                to,
+                replica_dir,
+                group,
+                generation,
+                idle,
+                unused_size_bytes,
+                ..
             } = assignment
             {
                 if unused_size_bytes.is_some() && self.agent.is_current {
@@ -95,15 +114,18 @@ impl Node {
             if let (Some(to), Some(parts)) = (to, parts.into_iter().collect()) {
                 self.send_to_peer(
                     to,
-                    PeerMessage::VolumeSnapshot { at_ms: fabric.now_ms + fabric.wall_ahead_ms, parts },
+                    PeerMessage::VolumeSnapshot {
+                        at_ms: fabric.now_ms + fabric.wall_ahead_ms,
+                        parts,
+                    },
                     fabric,
                 );
             }
         }
     }
 
-    /// Commits a snapshot to the local replica and reports it. A real connection keeps snapshots in order;
-    /// here a reordered, older one is dropped.
+    /// Commits a snapshot to the local replica and reports it. A real connection keeps snapshots in
+    /// order; here a reordered, older one is dropped.
     pub(super) fn on_volume_snapshot(
         &mut self,
         from: u64,
@@ -113,7 +135,8 @@ impl Node {
     ) {
         let keeps = |part: &SnapshotPart| {
             let assignment = self.assignment.volumes.get(&part.replica);
-            let is_newer = self.volumes.get(&part.replica).is_none_or(|written| *written <= part.written);
+            let is_newer =
+                self.volumes.get(&part.replica).is_none_or(|written| *written <= part.written);
             is_newer
                 && !self.assignment.migrates_into(&part.replica)
                 && matches!(assignment, Some(VolumeAction::Keep { from: source, .. }) if *source == name(from))

@@ -1,13 +1,14 @@
-//! Simulated post-copy: the target keeps requesting missing pages, and the source serves them as long as it
-//! has the frozen task.
+//! Simulated post-copy: the target keeps requesting missing pages, and the source serves them as
+//! long as it has the frozen task.
 
-use super::{Node, NodeTimer, PeerMessage, exited, number_of};
-use crate::fabric::Fabric;
-use crate::kernel::{ContainerState, PAGES};
 use dray_agent_core::InstanceEvent;
 use dray_model::assignment::MigrationAssignment;
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::Side;
+
+use super::{Node, NodeTimer, PeerMessage, exited, number_of};
+use crate::fabric::Fabric;
+use crate::kernel::{ContainerState, PAGES};
 
 /// Maximum number of pages in one post-copy response.
 const PAGES_PER_RESPONSE: usize = 1;
@@ -15,7 +16,8 @@ const PAGES_PER_RESPONSE: usize = 1;
 impl Node {
     /// Resumes fetching for all containers with missing pages, after an agent restart.
     pub(super) fn fetch_all(&self, fabric: &mut Fabric) {
-        for (id, _) in self.kernel.containers.iter().filter(|(_, container)| container.missing != 0) {
+        for (id, _) in self.kernel.containers.iter().filter(|(_, container)| container.missing != 0)
+        {
             self.after(1, NodeTimer::Fetch(id.clone()), fabric);
         }
     }
@@ -45,8 +47,8 @@ impl Node {
         }
     }
 
-    /// Kills a container whose missing pages are lost. Only a running container needs this; in other states
-    /// there is nothing to undo.
+    /// Kills a container whose missing pages are lost. Only a running container needs this; in
+    /// other states there is nothing to undo.
     fn lose_memory(&mut self, id: &InstanceId, fabric: &mut Fabric) {
         if self.state(id) == Some(ContainerState::Running) {
             fabric.note(|| format!("{id} is killed: its post-copy pages are lost"));
@@ -57,7 +59,13 @@ impl Node {
     }
 
     /// On the source, answers a page request from the frozen container's memory.
-    pub(super) fn serve_pages(&self, to: u64, migration: MigrationId, wanted: u16, fabric: &mut Fabric) {
+    pub(super) fn serve_pages(
+        &self,
+        to: u64,
+        migration: MigrationId,
+        wanted: u16,
+        fabric: &mut Fabric,
+    ) {
         if !self.up {
             return;
         }
@@ -69,11 +77,13 @@ impl Node {
             let epoch = dray_model::Epoch(m.task.epoch.0.saturating_sub(1));
             self.kernel.containers.get(&InstanceId { task: m.task.task.clone(), epoch })
         });
-        let pages =
-            container.filter(|container| container.state == ContainerState::Frozen).map(|container| {
-                let wanted = (0..PAGES).filter(|page| wanted & 1 << page != 0).take(PAGES_PER_RESPONSE);
+        let pages = container.filter(|container| container.state == ContainerState::Frozen).map(
+            |container| {
+                let wanted =
+                    (0..PAGES).filter(|page| wanted & 1 << page != 0).take(PAGES_PER_RESPONSE);
                 wanted.map(|page| (page, container.memory[page])).collect()
-            });
+            },
+        );
         self.send_to_peer(to, PeerMessage::PageResponse { migration, pages }, fabric);
     }
 
@@ -84,7 +94,9 @@ impl Node {
         pages: Option<Vec<(usize, u64)>>,
         fabric: &mut Fabric,
     ) {
-        let Some(incoming) = self.assignment.migrations.get(&migration).filter(|_| self.up) else { return };
+        let Some(incoming) = self.assignment.migrations.get(&migration).filter(|_| self.up) else {
+            return;
+        };
         let id = InstanceId { task: incoming.task.task.clone(), epoch: incoming.task.epoch };
         let Some(pages) = pages else { return self.lose_if_lacking(&id, fabric) };
         let Some(container) = self.kernel.containers.get_mut(&id) else { return };

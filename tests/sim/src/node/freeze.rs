@@ -1,10 +1,13 @@
-//! The simulated freeze on the source node: CRIU starts, the task is frozen and dumped, and it is thawed
-//! again if the migration is aborted.
+//! The simulated freeze on the source node: CRIU starts, the task is frozen and dumped, and it is
+//! thawed again if the migration is aborted.
 //!
 //! ```text
 //! converged -> CRIU starts -> quota back, frozen -> dumping -> frozen (dumped) -> sent -> thaw | removed
 //!                  '-> runs      ^---- runs <----- busy '-> frozen, and not dumped -> thaw
 //! ```
+
+use dray_agent_core::InstanceEvent;
+use dray_model::ids::InstanceId;
 
 use super::send::TransferPhase;
 use super::work::{Job, JobKind, JobStep};
@@ -12,8 +15,6 @@ use super::{Node, NodeTimer};
 use crate::fabric::Fabric;
 use crate::failpoints::Failpoint;
 use crate::kernel::ContainerState;
-use dray_agent_core::InstanceEvent;
-use dray_model::ids::InstanceId;
 
 /// Maximum number of freeze retries after a transient blocker.
 const FREEZE_RETRIES_MAX: u32 = 3;
@@ -49,7 +50,12 @@ impl Node {
     }
 
     /// Dumps the frozen task, unless a simulated half-open connection blocks the dump.
-    pub(super) fn dump(&mut self, id: &InstanceId, job: &Job, fabric: &mut Fabric) -> Option<InstanceEvent> {
+    pub(super) fn dump(
+        &mut self,
+        id: &InstanceId,
+        job: &Job,
+        fabric: &mut Fabric,
+    ) -> Option<InstanceEvent> {
         if fabric.rng.chance(70) {
             return self.freeze_again(id, job.clone(), fabric);
         }
@@ -59,7 +65,12 @@ impl Node {
     }
 
     /// Handles a transient blocker: lets the task run briefly, then retries the freeze.
-    fn freeze_again(&mut self, id: &InstanceId, mut job: Job, fabric: &mut Fabric) -> Option<InstanceEvent> {
+    fn freeze_again(
+        &mut self,
+        id: &InstanceId,
+        mut job: Job,
+        fabric: &mut Fabric,
+    ) -> Option<InstanceEvent> {
         let JobKind::Send(_, copy) = &mut job.task else { return None };
         copy.busy += 1;
         fabric.refrozen += 1;
@@ -109,8 +120,8 @@ impl Node {
         None
     }
 
-    /// Thaws a frozen instance and restores its CPU quota. Kills the instance if it is no longer assigned or
-    /// frozen.
+    /// Thaws a frozen instance and restores its CPU quota. Kills the instance if it is no longer
+    /// assigned or frozen.
     pub(super) fn thaw(&mut self, id: &InstanceId, now_ms: u64) -> InstanceEvent {
         self.agent.held.remove(id);
         if self.assigned(id).is_some() && self.state(id) == Some(ContainerState::Frozen) {

@@ -1,10 +1,12 @@
 //! The simulated agent's lease, which limits how long a node may run its tasks without a leader.
 
-use super::{Node, NodeTimer, PeerMessage, number_of};
-use crate::fabric::Fabric;
+use std::collections::BTreeMap;
+
 use dray_agent_core::fence::PeerSilence;
 use dray_model::ids::InstanceId;
-use std::collections::BTreeMap;
+
+use super::{Node, NodeTimer, PeerMessage, number_of};
+use crate::fabric::Fabric;
 
 /// A pending query that asks all peers when they last had contact with a leader.
 #[derive(Debug)]
@@ -18,7 +20,9 @@ impl Node {
     /// Whether the lease is recent enough that the node can prove an outage that begins now.
     pub(crate) fn is_in_contact(&self, now_ms: u64) -> bool {
         let age_ms_max = self.lease.duration_ms / 4;
-        self.lease.renewed_ms.is_some_and(|renewed_ms| self.clock.local(now_ms) < renewed_ms + age_ms_max)
+        self.lease
+            .renewed_ms
+            .is_some_and(|renewed_ms| self.clock.local(now_ms) < renewed_ms + age_ms_max)
     }
 
     /// Passes the current lease expiry to the shims of all leased tasks.

@@ -1,5 +1,9 @@
-//! The target side of a simulated migration: it stores each round of pages, then restores the task and holds
-//! it until the commit.
+//! The target side of a simulated migration: it stores each round of pages, then restores the task
+//! and holds it until the commit.
+
+use dray_agent_core::{InstanceEvent, InstanceStage};
+use dray_model::ids::InstanceId;
+use dray_model::migration::DirtyTracking;
 
 use super::send::{TRANSFER_TIMEOUT_MS, TransferRound};
 use super::work::{Job, JobKind, JobStep};
@@ -7,9 +11,6 @@ use super::{Node, NodeTimer, PeerMessage, VolumeContents};
 use crate::fabric::Fabric;
 use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState, PAGES};
-use dray_agent_core::{InstanceEvent, InstanceStage};
-use dray_model::ids::InstanceId;
-use dray_model::migration::DirtyTracking;
 
 /// The target's state of a migration transfer.
 #[derive(Debug, Clone, Default)]
@@ -45,8 +46,8 @@ pub struct FrozenTask {
 }
 
 impl Node {
-    /// Handles an incoming round, which may include the frozen task. Accepts the next expected round, ignores
-    /// duplicates, and rejects all others.
+    /// Handles an incoming round, which may include the frozen task. Accepts the next expected
+    /// round, ignores duplicates, and rejects all others.
     pub(super) fn on_round(
         &mut self,
         from: u64,
@@ -85,8 +86,8 @@ impl Node {
         self.agent.jobs.values().filter_map(|job| receiving(&job.task)).any(known)
     }
 
-    /// Returns the instance that expects this round. The target must be prepared for the migration, and
-    /// rounds must arrive in order.
+    /// Returns the instance that expects this round. The target must be prepared for the migration,
+    /// and rounds must arrive in order.
     fn awaits(&self, round: &TransferRound) -> Option<InstanceId> {
         let assigned = self.assignment.migrations.get(&round.migration).filter(|_| self.up)?;
         let id = InstanceId { task: assigned.task.task.clone(), epoch: assigned.task.epoch };
@@ -95,7 +96,8 @@ impl Node {
         let before = match self.agent.jobs.get(&id).map(|job| receiving(&job.task)) {
             None if have.stage == InstanceStage::Waiting => Some(0),
             Some(Some(IncomingTransfer { stream, round: before, arrived: None, last: None })) => {
-                Some(*before).filter(|_| *stream == round.stream && have.stage == InstanceStage::Restoring)
+                Some(*before)
+                    .filter(|_| *stream == round.stream && have.stage == InstanceStage::Restoring)
             }
             None | Some(_) => None,
         };
@@ -103,7 +105,8 @@ impl Node {
     }
 
     fn take(&mut self, id: &InstanceId, arrived: ReceivedRound, fabric: &mut Fabric) {
-        let known = self.agent.jobs.get(id).map(|job| (job.number, receiving(&job.task).map(|r| r.round)));
+        let known =
+            self.agent.jobs.get(id).map(|job| (job.number, receiving(&job.task).map(|r| r.round)));
         let (number, round) = known.unwrap_or_else(|| (self.next_job(), None));
         let follows = self.assignment.migrations.get(&arrived.round.migration).is_some_and(|m| {
             // Otherwise the final transfer carries all memory.
@@ -112,7 +115,12 @@ impl Node {
         let first = round.is_none();
         let stream = arrived.round.stream;
         let round = round.unwrap_or(0);
-        let task = JobKind::Receive(IncomingTransfer { stream, round, arrived: Some(arrived), last: None });
+        let task = JobKind::Receive(IncomingTransfer {
+            stream,
+            round,
+            arrived: Some(arrived),
+            last: None,
+        });
         self.agent.jobs.insert(id.clone(), Job { number, task });
         if first {
             self.observe(id, InstanceEvent::Receiving, fabric);
@@ -134,7 +142,8 @@ impl Node {
     ) -> Option<InstanceEvent> {
         let JobKind::Receive(receiving) = &mut job.task else { return None };
         let arrived = receiving.arrived.clone()?;
-        let waiting = self.kernel.containers.get_mut(id).filter(|c| c.state == ContainerState::Waiting)?;
+        let waiting =
+            self.kernel.containers.get_mut(id).filter(|c| c.state == ContainerState::Waiting)?;
         for (page, count) in &arrived.round.pages {
             *waiting.memory.get_mut(*page)? = *count;
         }

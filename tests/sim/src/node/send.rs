@@ -1,12 +1,8 @@
-//! The source side of a simulated migration: pre-copy rounds of dirty pages, then the final transfer of the
-//! frozen task. `dray-agent-core` decides when to freeze.
+//! The source side of a simulated migration: pre-copy rounds of dirty pages, then the final
+//! transfer of the frozen task. `dray-agent-core` decides when to freeze.
 
-use super::receive::FrozenTask;
-use super::work::{Job, JobKind, JobStep};
-use super::{Node, NodeTimer, PeerMessage, number_of};
-use crate::fabric::{Fabric, Host, Packet};
-use crate::failpoints::Failpoint;
-use crate::kernel::{ContainerState, Memory};
+use std::time::Duration;
+
 use dray_agent_core::InstanceEvent;
 use dray_agent_core::converge::{
     ASSUMED_FREEZE_OVERHEAD, PrecopyAction, PrecopyController, PrecopyPolicy, RoundMeasurement,
@@ -14,7 +10,13 @@ use dray_agent_core::converge::{
 use dray_model::ids::{InstanceId, MigrationId};
 use dray_model::migration::{DirtyTracking, FreezeTrigger, MigrationParams, MigrationStats};
 use dray_model::spec::{MigrationMode, OnTimeout};
-use std::time::Duration;
+
+use super::receive::FrozenTask;
+use super::work::{Job, JobKind, JobStep};
+use super::{Node, NodeTimer, PeerMessage, number_of};
+use crate::fabric::{Fabric, Host, Packet};
+use crate::failpoints::Failpoint;
+use crate::kernel::{ContainerState, Memory};
 
 /// Bytes of real memory that one simulated page represents.
 const PAGE_BYTES: u64 = 2 << 20;
@@ -165,7 +167,8 @@ impl OutgoingTransfer {
 }
 
 impl Node {
-    /// Scans for dirty pages and follows `dray-agent-core`'s verdict: send, throttle, wait, freeze or cancel.
+    /// Scans for dirty pages and follows `dray-agent-core`'s verdict: send, throttle, wait, freeze
+    /// or cancel.
     pub(super) fn scan(
         &mut self,
         id: &InstanceId,
@@ -173,15 +176,20 @@ impl Node {
         fabric: &mut Fabric,
     ) -> Option<InstanceEvent> {
         let JobKind::Send(migration, copy) = &mut job.task else { return None };
-        let memory =
-            self.kernel.containers.get(id).filter(|c| c.state == ContainerState::Running).map(|c| c.memory);
+        let memory = self
+            .kernel
+            .containers
+            .get(id)
+            .filter(|c| c.state == ContainerState::Running)
+            .map(|c| c.memory);
         let Some(memory) = memory else {
             return self.failed_to_send(id, copy.phase, "container is not running");
         };
         let pending = copy.pending(&memory);
         let measured = copy.measure(pending.len(), fabric.now_ms);
         let decision = copy.converge.next(&measured, self.freeze_permission(migration.migration));
-        let newly_converged = decision.converged && !std::mem::replace(&mut copy.reported_converged, true);
+        let newly_converged =
+            decision.converged && !std::mem::replace(&mut copy.reported_converged, true);
         let next = match decision.action {
             PrecopyAction::Send { .. } => {
                 copy.found = Some((memory, pending));
@@ -195,7 +203,9 @@ impl Node {
             PrecopyAction::Idle { pause } => {
                 (u64::try_from(pause.as_millis()).unwrap_or(u64::MAX).max(1), JobStep::Scan)
             }
-            PrecopyAction::Freeze | PrecopyAction::Force => (1, JobStep::At(Failpoint::SourceConverged)),
+            PrecopyAction::Freeze | PrecopyAction::Force => {
+                (1, JobStep::At(Failpoint::SourceConverged))
+            }
             PrecopyAction::Cancel => return self.failed_to_send(id, copy.phase, &decision.reason),
         };
         self.after(next.0, NodeTimer::Work(id.clone(), job.number, next.1), fabric);
@@ -204,7 +214,10 @@ impl Node {
     }
 
     fn freeze_permission(&self, migration: MigrationId) -> FreezeTrigger {
-        self.assignment.migrations.get(&migration).map_or(FreezeTrigger::Wait, |assigned| assigned.freeze)
+        self.assignment
+            .migrations
+            .get(&migration)
+            .map_or(FreezeTrigger::Wait, |assigned| assigned.freeze)
     }
 
     /// Sends the dirty pages found by the last scan as a pre-copy round.
@@ -223,8 +236,8 @@ impl Node {
         None
     }
 
-    /// Sends the remaining pages and the frozen task. The target's acknowledgment, or a timeout, finishes the
-    /// job.
+    /// Sends the remaining pages and the frozen task. The target's acknowledgment, or a timeout,
+    /// finishes the job.
     pub(super) fn send_final(
         &mut self,
         id: &InstanceId,
@@ -250,12 +263,23 @@ impl Node {
         None
     }
 
-    fn send_and_wait(&mut self, id: &InstanceId, mut job: Job, message: PeerMessage, fabric: &mut Fabric) {
+    fn send_and_wait(
+        &mut self,
+        id: &InstanceId,
+        mut job: Job,
+        message: PeerMessage,
+        fabric: &mut Fabric,
+    ) {
         let JobKind::Send(migration, copy) = &mut job.task else { return };
         copy.awaiting_ack = true;
         if let Some(target) = number_of(&migration.peer) {
             let bytes = message.bytes();
-            fabric.send_bulk(bytes, self.host(), Host::Node(target), Packet::Peer(Box::new(message)));
+            fabric.send_bulk(
+                bytes,
+                self.host(),
+                Host::Node(target),
+                Packet::Peer(Box::new(message)),
+            );
         }
         let late = NodeTimer::Work(id.clone(), job.number, JobStep::Timeout(copy.round));
         self.after(TRANSFER_TIMEOUT_MS, late, fabric);
@@ -263,7 +287,13 @@ impl Node {
     }
 
     /// Handles the target's acknowledgment or rejection of a round.
-    pub(super) fn on_round_ack(&mut self, stream: u64, round: u32, taken: bool, fabric: &mut Fabric) {
+    pub(super) fn on_round_ack(
+        &mut self,
+        stream: u64,
+        round: u32,
+        taken: bool,
+        fabric: &mut Fabric,
+    ) {
         let jobs = self.agent.jobs.iter_mut();
         let mut sends = jobs.filter_map(|(id, job)| match &mut job.task {
             JobKind::Send(_, copy) if copy.stream == stream => Some((id.clone(), job.number, copy)),
@@ -277,7 +307,8 @@ impl Node {
             | JobKind::Release
             | JobKind::Thaw => None,
         });
-        let Some((id, number, copy)) = sends.find(|(_, _, copy)| copy.awaiting_ack && copy.round == round)
+        let Some((id, number, copy)) =
+            sends.find(|(_, _, copy)| copy.awaiting_ack && copy.round == round)
         else {
             return;
         };
@@ -285,7 +316,9 @@ impl Node {
         if taken {
             copy.on_ack(fabric.now_ms);
             match phase {
-                TransferPhase::Copying => self.after(2, NodeTimer::Work(id, number, JobStep::Scan), fabric),
+                TransferPhase::Copying => {
+                    self.after(2, NodeTimer::Work(id, number, JobStep::Scan), fabric)
+                }
                 TransferPhase::Freezing | TransferPhase::FinalTransfer => {
                     self.schedule_failpoint(&id, number, Failpoint::SourceSent, 1, fabric)
                 }
@@ -296,8 +329,8 @@ impl Node {
         }
     }
 
-    /// Builds the event for a failed transfer. During pre-copy this also restores the CPU quota; in later
-    /// phases the freeze or the thaw restores it.
+    /// Builds the event for a failed transfer. During pre-copy this also restores the CPU quota; in
+    /// later phases the freeze or the thaw restores it.
     pub(super) fn failed_to_send(
         &mut self,
         id: &InstanceId,
@@ -308,7 +341,11 @@ impl Node {
             self.unthrottle(id);
         }
         let frozen = self.state(id) == Some(ContainerState::Frozen);
-        Some(InstanceEvent::SendFailed { message: message.into(), frozen, stats: MigrationStats::default() })
+        Some(InstanceEvent::SendFailed {
+            message: message.into(),
+            frozen,
+            stats: MigrationStats::default(),
+        })
     }
 
     fn throttle(&mut self, id: &InstanceId, permille: u64) {

@@ -1,8 +1,7 @@
 //! The simulated agent's session with a scheduler.
 
-use super::{FromNode, Node, NodeTimer, next_assignment};
-use crate::fabric::{Fabric, Host, Packet};
-use crate::scheduler::ToNode;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_agent_core::StatusReports;
 use dray_agent_core::report::checkpoint_file_reports;
 use dray_model::VolumeDir;
@@ -10,7 +9,10 @@ use dray_model::assignment::Assignment;
 use dray_model::ids::CheckpointName;
 use dray_model::volume::StoredVolume;
 use dray_scheduler_core::state::HeldNode;
-use std::collections::{BTreeMap, BTreeSet};
+
+use super::{FromNode, Node, NodeTimer, next_assignment};
+use crate::fabric::{Fabric, Host, Packet};
+use crate::scheduler::ToNode;
 
 /// Interval at which the agent checks its session and sends due heartbeats.
 const SESSION_POLL_INTERVAL_MS: u64 = 250;
@@ -27,7 +29,8 @@ pub(super) struct Session {
     heartbeat_ms: u64,
     assignment: Assignment,
     sent: StatusReports,
-    /// Digests of the checkpoint files reported in this session; `None` until the first full report.
+    /// Digests of the checkpoint files reported in this session; `None` until the first full
+    /// report.
     sent_files: Option<BTreeMap<CheckpointName, String>>,
     /// Removed volumes already reported in this session.
     sent_volumes: BTreeSet<VolumeDir>,
@@ -49,7 +52,9 @@ impl Node {
                 self.agent.session = None;
                 self.open_session(fabric);
             }
-            Some(session) if session.joined && now_ms - session.last_beat_ms >= session.heartbeat_ms => {
+            Some(session)
+                if session.joined && now_ms - session.last_beat_ms >= session.heartbeat_ms =>
+            {
                 self.send_heartbeat(fabric);
             }
             Some(_) => {}
@@ -76,8 +81,12 @@ impl Node {
             last_heard_ms: fabric.now_ms,
         });
         let report = self.agent.is_on_hold.then(|| self.held_report());
-        let hello =
-            FromNode::Hello { node: self.name(), about: Box::new(self.about()), seen: self.seen(), report };
+        let hello = FromNode::Hello {
+            node: self.name(),
+            about: Box::new(self.about()),
+            seen: self.seen(),
+            report,
+        };
         self.send_to_scheduler(hello, fabric);
     }
 
@@ -111,7 +120,11 @@ impl Node {
             session.beats.insert(session.sequence, local_ms);
             let sequence = session.sequence;
             self.send_to_scheduler(
-                FromNode::Heartbeat { sequence, generation: self.assignment.generation, is_unanswered },
+                FromNode::Heartbeat {
+                    sequence,
+                    generation: self.assignment.generation,
+                    is_unanswered,
+                },
                 fabric,
             );
         }
@@ -119,7 +132,8 @@ impl Node {
 
     /// Handles a session message from a scheduler.
     pub(super) fn receive(&mut self, number: u64, message: ToNode, fabric: &mut Fabric) {
-        let Some(session) = self.agent.session.as_mut().filter(|session| session.number == number) else {
+        let Some(session) = self.agent.session.as_mut().filter(|session| session.number == number)
+        else {
             return;
         };
         session.last_heard_ms = fabric.now_ms;
@@ -155,10 +169,11 @@ impl Node {
         }
     }
 
-    /// Renews the lease on a heartbeat acknowledgment, but only once the session has delivered a full
-    /// assignment.
+    /// Renews the lease on a heartbeat acknowledgment, but only once the session has delivered a
+    /// full assignment.
     fn acknowledged(&mut self, sequence: u64, fabric: &mut Fabric) {
-        let Some(session) = self.agent.session.as_mut().filter(|s| s.assignment.generation > 0) else {
+        let Some(session) = self.agent.session.as_mut().filter(|s| s.assignment.generation > 0)
+        else {
             return;
         };
         let later = session.beats.split_off(&(sequence + 1));
@@ -175,7 +190,9 @@ impl Node {
         let kept = self.digests();
         let here = self.about().peer_address;
         let gone = self.removable_volumes();
-        let Some(session) = self.agent.session.as_mut().filter(|session| session.joined) else { return };
+        let Some(session) = self.agent.session.as_mut().filter(|session| session.joined) else {
+            return;
+        };
         let changed = now.since(&session.sent);
         session.sent = now;
         let all_checkpoints = session.sent_files.is_none();

@@ -1,14 +1,15 @@
-//! The steps of a simulated migration, named after the agents' failpoints: what follows each step, and what
-//! happens if it fails.
+//! The steps of a simulated migration, named after the agents' failpoints: what follows each step,
+//! and what happens if it fails.
+
+use dray_agent_core::InstanceEvent;
+use dray_model::ids::InstanceId;
+use dray_model::migration::MigrationStats;
 
 use super::send::TransferPhase;
 use super::work::{Job, JobKind, JobStep};
 use super::{Node, NodeTimer, number_of};
 use crate::fabric::Fabric;
 use crate::failpoints::{Failpoint, FaultAction};
-use dray_agent_core::InstanceEvent;
-use dray_model::ids::InstanceId;
-use dray_model::migration::MigrationStats;
 
 /// Error message of a step that an injected fault made fail.
 const INJECTED_FAILURE: &str = "injected failure at failpoint";
@@ -26,8 +27,8 @@ impl Node {
         self.after(ms, NodeTimer::Work(id.clone(), number, JobStep::At(point)), fabric);
     }
 
-    /// Handles a job reaching a failpoint. Depending on the armed injection, the job continues, is delayed,
-    /// or fails.
+    /// Handles a job reaching a failpoint. Depending on the armed injection, the job continues, is
+    /// delayed, or fails.
     pub(super) fn hit_failpoint(
         &mut self,
         id: &InstanceId,
@@ -42,9 +43,10 @@ impl Node {
             FaultAction::Fail => return self.fail_at(id, &job.task, point, fabric),
             FaultAction::Pause => fabric.rng.delay(50..2_500, 3_000..14_000),
             // Delay the step so that it is still in progress when the fault hits.
-            FaultAction::Kill | FaultAction::KillPeer | FaultAction::KillLeader | FaultAction::Partition => {
-                fabric.rng.range(1..400)
-            }
+            FaultAction::Kill
+            | FaultAction::KillPeer
+            | FaultAction::KillLeader
+            | FaultAction::Partition => fabric.rng.range(1..400),
         };
         self.after(wait_ms, NodeTimer::Work(id.clone(), job.number, JobStep::Past(point)), fabric);
         None
@@ -87,7 +89,9 @@ impl Node {
             Failpoint::TargetJoining => self.restore(id, &job, fabric),
             Failpoint::TargetRestored => Some(InstanceEvent::Restored { steps: Vec::new() }),
             Failpoint::TargetCommitted => self.release(id, job.number, fabric),
-            Failpoint::TargetFilling => Some(InstanceEvent::Released { steps: Vec::new(), freeze_us: 1 }),
+            Failpoint::TargetFilling => {
+                Some(InstanceEvent::Released { steps: Vec::new(), freeze_us: 1 })
+            }
         }
     }
 
@@ -103,8 +107,8 @@ impl Node {
         None
     }
 
-    /// Returns the event for a step that fails at `point`. A failure before the freeze leaves the task
-    /// untouched. Steps after the commit or abort are retried.
+    /// Returns the event for a step that fails at `point`. A failure before the freeze leaves the
+    /// task untouched. Steps after the commit or abort are retried.
     fn fail_at(
         &mut self,
         id: &InstanceId,

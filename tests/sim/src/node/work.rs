@@ -1,5 +1,9 @@
-//! The simulated agent's background jobs. Each action takes a random time, may fail or be canceled, and
-//! changes the kernel atomically.
+//! The simulated agent's background jobs. Each action takes a random time, may fail or be canceled,
+//! and changes the kernel atomically.
+
+use dray_agent_core::{InstanceAction, InstanceEvent, InstanceStage};
+use dray_model::assignment::{CheckpointAssignment, MigrationAssignment, TaskAssignment};
+use dray_model::ids::InstanceId;
 
 use super::receive::IncomingTransfer;
 use super::send::{OutgoingTransfer, TransferPhase};
@@ -8,9 +12,6 @@ use crate::fabric::{ContainerStart, Fabric};
 use crate::failpoints::Failpoint;
 use crate::kernel::{Container, ContainerState};
 use crate::operations::DAEMON;
-use dray_agent_core::{InstanceAction, InstanceEvent, InstanceStage};
-use dray_model::assignment::{CheckpointAssignment, MigrationAssignment, TaskAssignment};
-use dray_model::ids::InstanceId;
 
 /// Interval at which a task committed to this node rechecks for a valid lease.
 const LEASE_RETRY_MS: u64 = 200;
@@ -81,7 +82,12 @@ pub(super) fn name(action: &InstanceAction) -> &'static str {
 }
 
 impl Node {
-    pub(super) fn start_action(&mut self, id: &InstanceId, action: InstanceAction, fabric: &mut Fabric) {
+    pub(super) fn start_action(
+        &mut self,
+        id: &InstanceId,
+        action: InstanceAction,
+        fabric: &mut Fabric,
+    ) {
         if let InstanceAction::Prepare(migration) | InstanceAction::Send(migration) = &action {
             self.agent.peers.extend(number_of(&migration.peer).map(|peer| (id.clone(), peer)));
         }
@@ -91,8 +97,11 @@ impl Node {
             InstanceAction::Remove => JobKind::Remove,
             InstanceAction::Prepare(_) => JobKind::Prepare,
             InstanceAction::Send(migration) => {
-                let copy =
-                    Box::new(OutgoingTransfer::new(self.next_stream(), &migration.params, fabric.now_ms));
+                let copy = Box::new(OutgoingTransfer::new(
+                    self.next_stream(),
+                    &migration.params,
+                    fabric.now_ms,
+                ));
                 JobKind::Send(migration, copy)
             }
             InstanceAction::Checkpoint(order) => JobKind::Take(order),
@@ -133,8 +142,16 @@ impl Node {
     }
 
     /// Runs a job's next step. Does nothing if the job has been replaced.
-    pub(super) fn work(&mut self, id: &InstanceId, number: u64, step: JobStep, fabric: &mut Fabric) {
-        let Some(job) = self.agent.jobs.get(id).filter(|job| job.number == number).cloned() else { return };
+    pub(super) fn work(
+        &mut self,
+        id: &InstanceId,
+        number: u64,
+        step: JobStep,
+        fabric: &mut Fabric,
+    ) {
+        let Some(job) = self.agent.jobs.get(id).filter(|job| job.number == number).cloned() else {
+            return;
+        };
         let event = match step {
             JobStep::Perform => self.perform(id, job, fabric),
             JobStep::At(point) => self.hit_failpoint(id, job, point, fabric),
@@ -158,8 +175,12 @@ impl Node {
 
     /// Reports a container exit again if it happened while a job was running.
     fn repeat_exit(&mut self, id: &InstanceId, fabric: &mut Fabric) {
-        let running =
-            self.agent.observed.instances.get(id).is_some_and(|have| have.stage == InstanceStage::Running);
+        let running = self
+            .agent
+            .observed
+            .instances
+            .get(id)
+            .is_some_and(|have| have.stage == InstanceStage::Running);
         if running && self.state(id) == Some(ContainerState::Exited) {
             self.observe(id, exited(id, fabric.now_ms), fabric);
         }
@@ -168,7 +189,9 @@ impl Node {
     fn perform(&mut self, id: &InstanceId, job: Job, fabric: &mut Fabric) -> Option<InstanceEvent> {
         let fails = fabric.rng.chance(40);
         match job.task {
-            JobKind::Start(_) if fails || (self.is_broken && id.task.workload.as_str() == DAEMON) => {
+            JobKind::Start(_)
+                if fails || (self.is_broken && id.task.workload.as_str() == DAEMON) =>
+            {
                 Some(InstanceEvent::StartFailed { message: "injected failure".into() })
             }
             JobKind::Start(task) if task.restore.is_some() => self.unpack(id, job.number, fabric),
@@ -181,14 +204,19 @@ impl Node {
                 Some(InstanceEvent::RemoveFailed { message: "injected failure".into() })
             }
             JobKind::Remove => self.remove(id, job.number, fabric),
-            JobKind::Prepare if fails => Some(InstanceEvent::Broken { message: "injected failure".into() }),
+            JobKind::Prepare if fails => {
+                Some(InstanceEvent::Broken { message: "injected failure".into() })
+            }
             JobKind::Prepare => {
-                let waiting = Container { state: ContainerState::Waiting, ..Container::new(0, None) };
+                let waiting =
+                    Container { state: ContainerState::Waiting, ..Container::new(0, None) };
                 self.kernel.containers.insert(id.clone(), waiting);
                 self.schedule_failpoint(id, job.number, Failpoint::TargetPrepared, 1, fabric);
                 None
             }
-            JobKind::Send(..) if fails => self.failed_to_send(id, TransferPhase::Copying, "injected failure"),
+            JobKind::Send(..) if fails => {
+                self.failed_to_send(id, TransferPhase::Copying, "injected failure")
+            }
             JobKind::Send(..) => {
                 // Undo any throttling left by an earlier migration.
                 self.unthrottle(id);
@@ -209,11 +237,19 @@ impl Node {
     }
 
     /// Removes an instance. Removing the leftovers of a migration passes through a failpoint first.
-    fn remove(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<InstanceEvent> {
+    fn remove(
+        &mut self,
+        id: &InstanceId,
+        number: u64,
+        fabric: &mut Fabric,
+    ) -> Option<InstanceEvent> {
         let point = match self.state(id) {
-            Some(ContainerState::Frozen) if self.agent.held.remove(id) => Failpoint::SourceCommitted,
+            Some(ContainerState::Frozen) if self.agent.held.remove(id) => {
+                Failpoint::SourceCommitted
+            }
             Some(ContainerState::Waiting | ContainerState::Held) => Failpoint::TargetRemoving,
-            Some(ContainerState::Frozen | ContainerState::Running | ContainerState::Exited) | None => {
+            Some(ContainerState::Frozen | ContainerState::Running | ContainerState::Exited)
+            | None => {
                 return Some(self.removed(id));
             }
         };
@@ -226,8 +262,8 @@ impl Node {
         InstanceEvent::Removed
     }
 
-    /// Returns the task's lease expiry on the local clock: `Some(None)` if it needs no lease, and `None` if
-    /// the lease has expired.
+    /// Returns the task's lease expiry on the local clock: `Some(None)` if it needs no lease, and
+    /// `None` if the lease has expired.
     fn lease_end(&self, task: &TaskAssignment, now_ms: u64) -> Option<Option<u64>> {
         if !task.on_node_loss.is_leased() {
             return Some(None);
@@ -237,13 +273,22 @@ impl Node {
         (expiry_ms > self.clock.local(now_ms)).then_some(Some(expiry_ms))
     }
 
-    /// Unpacks a checkpoint while a shim waits to restore it. This is slow, so the agent may crash in the
-    /// meantime.
-    fn unpack(&mut self, id: &InstanceId, number: u64, fabric: &mut Fabric) -> Option<InstanceEvent> {
+    /// Unpacks a checkpoint while a shim waits to restore it. This is slow, so the agent may crash
+    /// in the meantime.
+    fn unpack(
+        &mut self,
+        id: &InstanceId,
+        number: u64,
+        fabric: &mut Fabric,
+    ) -> Option<InstanceEvent> {
         let waiting = Container { state: ContainerState::Waiting, ..Container::new(0, None) };
         self.kernel.containers.insert(id.clone(), waiting);
         let takes_ms = fabric.rng.delay(50..3_000, 3_000..15_000);
-        self.after(takes_ms, NodeTimer::Work(id.clone(), number, JobStep::RestoreCheckpoint), fabric);
+        self.after(
+            takes_ms,
+            NodeTimer::Work(id.clone(), number, JobStep::RestoreCheckpoint),
+            fabric,
+        );
         None
     }
 
@@ -278,7 +323,9 @@ impl Node {
             None => None,
         };
         if !self.write_volume(task) {
-            return InstanceEvent::StartFailed { message: "volume is no longer on this node".into() };
+            return InstanceEvent::StartFailed {
+                message: "volume is no longer on this node".into(),
+            };
         }
         fabric.started(ContainerStart {
             instance: id.clone(),
@@ -307,8 +354,8 @@ impl Node {
         self.kernel.containers.get(id).map(|container| container.state)
     }
 
-    /// Resumes a task that was committed to this node. Without a valid lease it waits rather than fails,
-    /// because this is the task's only copy. Safe to repeat if the task already runs.
+    /// Resumes a task that was committed to this node. Without a valid lease it waits rather than
+    /// fails, because this is the task's only copy. Safe to repeat if the task already runs.
     pub(super) fn release(
         &mut self,
         id: &InstanceId,
@@ -351,7 +398,9 @@ impl Node {
             JobKind::Send(_, copy) if copy.waits_for(round) => {
                 self.failed_to_send(id, copy.phase, "timed out waiting for the target")
             }
-            JobKind::Receive(receiving) if receiving.round == round && receiving.arrived.is_none() => {
+            JobKind::Receive(receiving)
+                if receiving.round == round && receiving.arrived.is_none() =>
+            {
                 Some(InstanceEvent::Broken { message: "timed out waiting for the source".into() })
             }
             JobKind::Send(..)
@@ -370,8 +419,12 @@ impl Node {
         let message = || "canceled".to_owned();
         match &mut job.task {
             JobKind::Start(_) => Some(InstanceEvent::StartFailed { message: message() }),
-            JobKind::Take(_) => Some(InstanceEvent::CaptureFailed { message: message(), frozen: false }),
-            JobKind::Prepare | JobKind::Receive(_) => Some(InstanceEvent::Broken { message: message() }),
+            JobKind::Take(_) => {
+                Some(InstanceEvent::CaptureFailed { message: message(), frozen: false })
+            }
+            JobKind::Prepare | JobKind::Receive(_) => {
+                Some(InstanceEvent::Broken { message: message() })
+            }
             JobKind::Send(_, copy) if copy.phase == TransferPhase::Freezing => {
                 copy.cancelled = true;
                 self.agent.jobs.insert(id.clone(), job);

@@ -29,7 +29,11 @@ pub(super) fn initial(rng: &mut SimRng) -> Vec<Op> {
         }),
         Op::DeleteWorkload { name: workload("web"), volumes: true },
         Op::DeleteWorkload { name: workload("db"), volumes: true },
-        Op::PutObject(Box::new(ObjectDefinition { name: "lan".into(), labels: Labels::new(), spec })),
+        Op::PutObject(Box::new(ObjectDefinition {
+            name: "lan".into(),
+            labels: Labels::new(),
+            spec,
+        })),
         apply(DAEMON, base("daemon")),
         stateless(rng),
         stateful(rng),

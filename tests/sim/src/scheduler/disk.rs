@@ -1,8 +1,9 @@
 //! A scheduler's simulated disk. Synced data survives any crash.
 
-use dray_scheduler_core::consensus::{Persist, Recovered};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use dray_scheduler_core::consensus::{Persist, Recovered};
 
 /// The contents of a scheduler's data directory.
 #[derive(Debug, Clone, Default)]

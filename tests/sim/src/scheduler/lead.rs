@@ -1,7 +1,6 @@
-//! The simulated leader loop: declares silent nodes lost, plans, and proposes the resulting commands.
+//! The simulated leader loop: declares silent nodes lost, plans, and proposes the resulting
+//! commands.
 
-use super::{Proposer, Reader, Scheduler};
-use crate::fabric::Fabric;
 use dray_model::usage::{NodeUsage, TaskUsage};
 use dray_scheduler_core::assignment::CheckpointAssignments;
 use dray_scheduler_core::balance::Balancer;
@@ -9,6 +8,9 @@ use dray_scheduler_core::liveness::LivenessTracker;
 use dray_scheduler_core::load::Metrics;
 use dray_scheduler_core::plan::PlannerConfig;
 use dray_scheduler_core::{Command, Op, State, plan};
+
+use super::{Proposer, Reader, Scheduler};
+use crate::fabric::Fabric;
 
 /// State that a scheduler keeps only while it is the leader.
 #[derive(Debug)]
@@ -24,14 +26,15 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
-    /// Runs a balancing round every two seconds. Each task uses 1.8 of its node's 4 CPUs, so two tasks on one
-    /// node count as contention.
+    /// Runs a balancing round every two seconds. Each task uses 1.8 of its node's 4 CPUs, so two
+    /// tasks on one node count as contention.
     fn balance(&mut self, state: &State, planning: &mut PlannerConfig, now_ms: u64) -> Vec<Op> {
         if now_ms < self.next_round_ms {
             return Vec::new();
         }
         self.next_round_ms = now_ms + 2_000;
-        let used = TaskUsage { cpu_millis: 1_800, unreclaimable_bytes: 100 << 20, ..TaskUsage::default() };
+        let used =
+            TaskUsage { cpu_millis: 1_800, unreclaimable_bytes: 100 << 20, ..TaskUsage::default() };
         for node in state.nodes().values() {
             let tasks = state.tasks_on(&node.name).map(|task| (task.id.clone(), used)).collect();
             self.metrics.record(
@@ -48,12 +51,13 @@ impl LeaderState {
 }
 
 impl Scheduler {
-    /// Whether this scheduler is the leader and a quorum has confirmed it. Only then does it accept agent
-    /// sessions.
+    /// Whether this scheduler is the leader and a quorum has confirmed it. Only then does it accept
+    /// agent sessions.
     pub(super) fn leads(&self) -> bool {
         let confirmed = self.leading.as_ref().filter(|leading| leading.tracker.is_some());
         let replica = self.replica.as_ref().filter(|replica| replica.is_active_leader());
-        replica.is_some_and(|replica| confirmed.is_some_and(|leading| leading.term == replica.term()))
+        replica
+            .is_some_and(|replica| confirmed.is_some_and(|leading| leading.term == replica.term()))
     }
 
     pub(super) fn observe_leader(&mut self, fabric: &Fabric) {
@@ -109,7 +113,8 @@ impl Scheduler {
         if let Some(leading) = self.leading.as_mut().filter(|leading| leading.term == term) {
             fabric.note(|| format!("scheduler-{} leads in term {term}", self.id));
             leading.tracker = Some(LivenessTracker::new(self.timing, local_ms));
-            // Mirrors `SessionRegistry::begin_term`: a restarted scheduler has no cached checkpoint assignments.
+            // Mirrors `SessionRegistry::begin_term`: a restarted scheduler has no cached checkpoint
+            // assignments.
             self.assignments = self
                 .replica
                 .as_ref()

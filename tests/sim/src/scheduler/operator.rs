@@ -1,14 +1,18 @@
-//! Operator actions on a simulated scheduler: bootstrap, membership changes, backup and disk replacement.
+//! Operator actions on a simulated scheduler: bootstrap, membership changes, backup and disk
+//! replacement.
+
+use std::net::{Ipv4Addr, SocketAddr};
+
+use dray_scheduler_core::consensus::{Backup, SnapshotDraft, StartError};
+use dray_scheduler_core::membership::MembershipChange;
+use dray_scheduler_core::{ClusterVersion, Op, RaftReplica};
 
 use super::{Disk, Proposer, Scheduler};
 use crate::check::InvariantViolation;
 use crate::fabric::Fabric;
-use dray_scheduler_core::consensus::{Backup, SnapshotDraft, StartError};
-use dray_scheduler_core::membership::MembershipChange;
-use dray_scheduler_core::{ClusterVersion, Op, RaftReplica};
-use std::net::{Ipv4Addr, SocketAddr};
 
-/// Returns the machine that runs the member with a Raft ID. Each reinstallation adds 3 to a machine's ID.
+/// Returns the machine that runs the member with a Raft ID. Each reinstallation adds 3 to a
+/// machine's ID.
 pub fn machine_of(member_id: u64) -> u64 {
     (member_id - 1) % 3 + 1
 }
@@ -36,7 +40,8 @@ impl Scheduler {
         self.fill(|replica| replica.bootstrap(address), fabric)
     }
 
-    /// Starts this scheduler from the state of the cluster that has added it. Fails if the replica rejects it.
+    /// Starts this scheduler from the state of the cluster that has added it. Fails if the replica
+    /// rejects it.
     pub fn initialize(
         &mut self,
         draft: SnapshotDraft,
@@ -46,7 +51,8 @@ impl Scheduler {
         self.fill(|replica| replica.initialize(draft.finish()?.bytes.to_vec()), fabric)
     }
 
-    /// Restores a backup on this scheduler, or recovers the cluster from its log. Fails if the replica rejects it.
+    /// Restores a backup on this scheduler, or recovers the cluster from its log. Fails if the
+    /// replica rejects it.
     pub fn take_over(
         &mut self,
         backup: Option<&[u8]>,
@@ -62,7 +68,9 @@ impl Scheduler {
         let address = self.address();
         let now_ms = self.now_ms(fabric);
         let take_over = |replica: &mut RaftReplica| match backup {
-            Some(bytes) => replica.restore_backup(Backup::decode(bytes, replica.config())?, address, now_ms),
+            Some(bytes) => {
+                replica.restore_backup(Backup::decode(bytes, replica.config())?, address, now_ms)
+            }
             None => replica.recover(address, now_ms),
         };
         self.fill(take_over, fabric)
@@ -83,7 +91,10 @@ impl Scheduler {
             Ok(()) => {}
             Err(StartError::Version(_)) => self.upgrade(fabric),
             Err(error) => {
-                return Err(InvariantViolation::SchedulerFailed { id: self.id, why: error.to_string() });
+                return Err(InvariantViolation::SchedulerFailed {
+                    id: self.id,
+                    why: error.to_string(),
+                });
             }
         }
         self.pump(fabric)

@@ -1,8 +1,5 @@
 //! The simulated leader's side of the agent sessions.
 
-use super::{Proposer, Reader, Scheduler, ToNode};
-use crate::fabric::{Fabric, Host, Packet};
-use crate::node::{FromNode, name};
 use dray_model::assignment::Assignment;
 use dray_model::{LogMismatch, LogPosition, NodeName};
 use dray_scheduler_core::apply::plan_record_held_node;
@@ -10,13 +7,20 @@ use dray_scheduler_core::assignment::{CheckpointAssignments, assignment_with};
 use dray_scheduler_core::command::NodeReport;
 use dray_scheduler_core::consensus::{AppliedProposal, LeadershipLost};
 use dray_scheduler_core::liveness::{Heartbeat, HeartbeatAction};
-use dray_scheduler_core::{AffectedNodes, Command, Op, RaftReplica, Reply, assignment, diff_to_send};
+use dray_scheduler_core::{
+    AffectedNodes, Command, Op, RaftReplica, Reply, assignment, diff_to_send,
+};
 
-/// With at most this many sessions, each change also verifies that the assignments of supposedly unaffected
-/// nodes are unchanged.
+use super::{Proposer, Reader, Scheduler, ToNode};
+use crate::fabric::{Fabric, Host, Packet};
+use crate::node::{FromNode, name};
+
+/// With at most this many sessions, each change also verifies that the assignments of supposedly
+/// unaffected nodes are unchanged.
 const FULL_CHECK_SESSIONS_MAX: usize = 8;
 
-/// Clears the lists of image holders. They are only sent along with other changes, so they may be stale.
+/// Clears the lists of image holders. They are only sent along with other changes, so they may be
+/// stale.
 fn without_holders(mut assignment: Assignment) -> Assignment {
     let migrating = assignment.migrations.values_mut().map(|migration| &mut migration.task);
     let tasks = assignment.tasks.values_mut().chain(migrating);
@@ -38,7 +42,13 @@ pub(super) struct Session {
 }
 
 impl Scheduler {
-    pub(super) fn on_agent_message(&mut self, id: u64, node: u64, message: FromNode, fabric: &mut Fabric) {
+    pub(super) fn on_agent_message(
+        &mut self,
+        id: u64,
+        node: u64,
+        message: FromNode,
+        fabric: &mut Fabric,
+    ) {
         match message {
             FromNode::Hello { node: name, about: info, seen, report } => {
                 let held = self
@@ -52,20 +62,33 @@ impl Scheduler {
                 let is_admitted = self.admits(node, seen, fabric);
                 if self.state().is_some_and(|state| state.identity().is_on_hold()) {
                     self.send_to_agent(id, node, ToNode::OnHold, fabric);
-                } else if is_admitted && self.leads() && self.propose(op, Proposer::Hello(id), fabric) {
-                    self.sessions.insert(id, Session { node, number: None, sent: Assignment::default() });
-                } else if !is_admitted && self.replica.as_ref().is_some_and(RaftReplica::is_active_leader) {
-                    // As in `SessionService::admit`, a log mismatch names no leader, so the agent tries the next scheduler.
+                } else if is_admitted
+                    && self.leads()
+                    && self.propose(op, Proposer::Hello(id), fabric)
+                {
+                    self.sessions
+                        .insert(id, Session { node, number: None, sent: Assignment::default() });
+                } else if !is_admitted
+                    && self.replica.as_ref().is_some_and(RaftReplica::is_active_leader)
+                {
+                    // As in `SessionService::admit`, a log mismatch names no leader, so the agent
+                    // tries the next scheduler.
                     self.send_to_agent(id, node, ToNode::Closed, fabric);
                 } else {
-                    let leader =
-                        self.replica.as_ref().and_then(|replica| replica.leader()).map(super::machine_of);
+                    let leader = self
+                        .replica
+                        .as_ref()
+                        .and_then(|replica| replica.leader())
+                        .map(super::machine_of);
                     self.send_to_agent(id, node, ToNode::Redirect { leader }, fabric);
                 }
             }
-            FromNode::Heartbeat { sequence, generation, is_unanswered } => {
-                self.on_heartbeat((id, node), sequence, Heartbeat { generation, is_unanswered }, fabric)
-            }
+            FromNode::Heartbeat { sequence, generation, is_unanswered } => self.on_heartbeat(
+                (id, node),
+                sequence,
+                Heartbeat { generation, is_unanswered },
+                fabric,
+            ),
             FromNode::Report {
                 tasks,
                 migrations,
@@ -95,10 +118,11 @@ impl Scheduler {
         }
     }
 
-    /// Whether the Raft log contains the position that a node has seen. If the log is behind, the leader puts
-    /// the cluster on hold.
+    /// Whether the Raft log contains the position that a node has seen. If the log is behind, the
+    /// leader puts the cluster on hold.
     fn admits(&mut self, node: u64, seen: Option<LogPosition>, fabric: &mut Fabric) -> bool {
-        let Some(replica) = self.replica.as_ref().filter(|replica| replica.is_active_leader()) else {
+        let Some(replica) = self.replica.as_ref().filter(|replica| replica.is_active_leader())
+        else {
             return false;
         };
         let term = replica.term();
@@ -108,7 +132,11 @@ impl Scheduler {
             Err(LogMismatch::Behind { seen })
                 if self.admission.may_hold(replica.state(), term, &name(node), &seen) =>
             {
-                self.propose(Op::HoldCluster { node: name(node), seen }, Proposer::Hold(node, term), fabric);
+                self.propose(
+                    Op::HoldCluster { node: name(node), seen },
+                    Proposer::Hold(node, term),
+                    fabric,
+                );
             }
             Err(LogMismatch::OtherCluster { .. }) => fabric.safeguards.foreign_calls += 1,
             Err(LogMismatch::Behind { .. } | LogMismatch::EmptyScheduler { .. }) => {}
@@ -118,14 +146,21 @@ impl Scheduler {
 
     pub(super) fn propose(&mut self, op: Op, proposer: Proposer, fabric: &mut Fabric) -> bool {
         let command = Command::new(self.now_ms(fabric), op);
-        let Some(Ok(ticket)) = self.replica.as_mut().map(|replica| replica.propose(&command)) else {
+        let Some(Ok(ticket)) = self.replica.as_mut().map(|replica| replica.propose(&command))
+        else {
             return false;
         };
         self.proposers.insert(ticket, proposer);
         true
     }
 
-    pub(super) fn send_to_agent(&self, session: u64, node: u64, message: ToNode, fabric: &mut Fabric) {
+    pub(super) fn send_to_agent(
+        &self,
+        session: u64,
+        node: u64,
+        message: ToNode,
+        fabric: &mut Fabric,
+    ) {
         let packet = Packet::Down(session, Box::new(message));
         fabric.stream(session, self.host(), Host::Node(node), packet);
     }
@@ -143,21 +178,24 @@ impl Scheduler {
         }
     }
 
-    /// Handles an applied node registration: starts the session, closes the node's older sessions, and sends
-    /// the full assignment.
+    /// Handles an applied node registration: starts the session, closes the node's older sessions,
+    /// and sends the full assignment.
     pub(super) fn registered(
         &mut self,
         id: u64,
         result: Result<AppliedProposal, LeadershipLost>,
         fabric: &mut Fabric,
     ) {
-        let Ok(AppliedProposal { result: Ok(Reply::Session { session: number }), .. }) = result else {
+        let Ok(AppliedProposal { result: Ok(Reply::Session { session: number }), .. }) = result
+        else {
             return self.close(id, fabric);
         };
         let Some(node) = self.sessions.get(&id).map(|session| session.node) else { return };
         let earlier = self.sessions.iter().filter(|(other, s)| **other != id && s.node == node);
-        let earlier: Vec<u64> =
-            earlier.filter(|(_, s)| s.number.is_some_and(|n| n < number)).map(|(id, _)| *id).collect();
+        let earlier: Vec<u64> = earlier
+            .filter(|(_, s)| s.number.is_some_and(|n| n < number))
+            .map(|(id, _)| *id)
+            .collect();
         for id in earlier {
             self.close(id, fabric);
         }
@@ -176,8 +214,8 @@ impl Scheduler {
         }
     }
 
-    /// Handles a heartbeat. It counts for liveness at once, but is acknowledged only after a quorum confirms
-    /// that this scheduler was still the leader when it arrived.
+    /// Handles a heartbeat. It counts for liveness at once, but is acknowledged only after a quorum
+    /// confirms that this scheduler was still the leader when it arrived.
     fn on_heartbeat(
         &mut self,
         (id, node): (u64, u64),
@@ -186,7 +224,9 @@ impl Scheduler {
         fabric: &mut Fabric,
     ) {
         let local_ms = self.clock.local(fabric.now_ms);
-        let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else { return };
+        let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else {
+            return;
+        };
         let tracker = self.leading.as_mut().and_then(|leading| leading.tracker.as_mut());
         let beat = tracker.map_or(HeartbeatAction::Close, |tracker| {
             tracker.heartbeat(&name(node), number, heartbeat, local_ms)
@@ -212,10 +252,12 @@ impl Scheduler {
         report: impl FnOnce(NodeName, u64) -> Op,
         fabric: &mut Fabric,
     ) {
-        let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else { return };
+        let Some(number) = self.sessions.get(&id).and_then(|session| session.number) else {
+            return;
+        };
         let op = report(name(node), number);
-        // A report that can't be proposed would be lost. Close the session, so that the next one reports
-        // everything again.
+        // A report that can't be proposed would be lost. Close the session, so that the next one
+        // reports everything again.
         if !self.propose(op, Proposer::Report(id), fabric) {
             self.close(id, fabric);
         }
@@ -244,7 +286,9 @@ impl Scheduler {
         // Checking every node is too slow in a large cluster.
         let checks_all = concerned.all || self.sessions.len() <= FULL_CHECK_SESSIONS_MAX;
         let mut diffs = Vec::new();
-        for (id, session) in self.sessions.iter_mut().filter(|(_, session)| session.number.is_some()) {
+        for (id, session) in
+            self.sessions.iter_mut().filter(|(_, session)| session.number.is_some())
+        {
             let name = name(session.node);
             let is_concerned = concerned.all || nodes.contains(&name);
             if !is_concerned && !checks_all {

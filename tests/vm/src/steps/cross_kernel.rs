@@ -1,5 +1,7 @@
-//! Cross-kernel migration: a task migrates to a VM with a newer kernel and back. The dry run must warn about
-//! migrating to the older kernel.
+//! Cross-kernel migration: a task migrates to a VM with a newer kernel and back. The dry run must
+//! warn about migrating to the older kernel.
+
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::cluster::{SHORT_TIMEOUT, VmCluster};
 use crate::counter::GuestCounter;
@@ -7,7 +9,6 @@ use crate::machine::Kernel;
 use crate::steps::{
     TASK, VmTestEnv, check_precopy, client_summary, migration_summary, only_runs_on, redis_address,
 };
-use anyhow::{Context, Result, bail, ensure};
 
 /// The VM with the newer kernel. `OLD_KERNEL_NODE` runs Debian 12's stock kernel.
 const NEW_KERNEL_NODE: &str = "machine-3";
@@ -28,7 +29,11 @@ pub(crate) fn migrates_across_kernels(lab: &mut VmTestEnv) -> Result<String> {
     check_precopy(&forth).context("migration to the newer kernel")?;
     let back = migrate_to_older_kernel(cluster, &release)?;
     let tally = counter.stop()?;
-    Ok(format!("to {release}: {}; back: {back}; {}", migration_summary(&forth), client_summary(&tally)))
+    Ok(format!(
+        "to {release}: {}; back: {back}; {}",
+        migration_summary(&forth),
+        client_summary(&tally)
+    ))
 }
 
 /// Each engine meets the proxy for the vDSO that the other has left.
@@ -53,11 +58,12 @@ pub(crate) fn pre_restores_across_kernels(lab: &mut VmTestEnv) -> Result<String>
     Ok(client_summary(&counter.stop()?))
 }
 
-/// A VM's clock counts instructions, so it falls behind while the VM waits for a CPU. Pre-restore rightly
-/// refuses such a target, and only that is retried.
+/// A VM's clock counts instructions, so it falls behind while the VM waits for a CPU. Pre-restore
+/// rightly refuses such a target, and only that is retried.
 fn migrate_with(cluster: &VmCluster, engine: &str, target: &str) -> Result<()> {
-    let command =
-        format!("migrate {TASK} --to {target} --engine {engine} --verify contents --wait --timeout 4m");
+    let command = format!(
+        "migrate {TASK} --to {target} --engine {engine} --verify contents --wait --timeout 4m"
+    );
     for _ in 0..SLOW_CLOCK_ATTEMPTS {
         match cluster.ctl(&command) {
             Err(error) if error.to_string().contains("a target whose clock runs slow") => {
@@ -77,16 +83,20 @@ fn ensure_newer_kernel(lab: &mut VmTestEnv) -> Result<String> {
         lab.cluster.machine(3)?.await_boot()?;
     }
     let release = lab.cluster.guest(3)?.run("uname -r", SHORT_TIMEOUT)?.trim().to_owned();
-    ensure!(release == Kernel::Backports.version(&lab.images)?, "machine runs unexpected kernel {release}");
+    ensure!(
+        release == Kernel::Backports.version(&lab.images)?,
+        "machine runs unexpected kernel {release}"
+    );
     lab.cluster.await_nodes(3)?;
     Ok(release)
 }
 
-/// Checks that the dry run warns about the older kernel, then migrates the task using only features that both
-/// kernels have.
+/// Checks that the dry run warns about the older kernel, then migrates the task using only features
+/// that both kernels have.
 fn migrate_to_older_kernel(cluster: &VmCluster, release: &str) -> Result<String> {
     let older = cluster.guest(1)?.run("uname -r", SHORT_TIMEOUT)?;
-    let warning = format!("the target's kernel {} is older than the source's {release}", older.trim());
+    let warning =
+        format!("the target's kernel {} is older than the source's {release}", older.trim());
     let output = cluster.ctl(&format!("migrate {TASK} --to {OLD_KERNEL_NODE} --dry-run"))?;
     ensure!(
         collapse_whitespace(&output).contains(&warning),

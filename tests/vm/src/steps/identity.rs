@@ -1,13 +1,15 @@
 //! Files keep their device and inode numbers between separate kernels.
 
+use std::time::Instant;
+
+use anyhow::{Result, ensure};
+use dray_e2e::identifiers::{FINISH_FILE, IMAGE, SCRIPT, wait_for_finish, wait_for_round};
+use serde_json::json;
+
 use super::reach::apply;
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
 use crate::payload::MOUNT;
 use crate::steps::{VmTestEnv, migration_summary, number_of, other_than};
-use anyhow::{Result, ensure};
-use dray_e2e::identifiers::{FINISH_FILE, IMAGE, SCRIPT, wait_for_finish, wait_for_round};
-use serde_json::json;
-use std::time::Instant;
 
 const TASK: &str = "identifiers-0";
 
@@ -16,7 +18,10 @@ pub(crate) fn files_keep_their_numbers(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     let log = || read_log(cluster);
     let numbers = || {
-        cluster.ctl(&format!("exec {TASK} -- stat -c '%n %d %i' / /usr/bin/tar /etc/firebird/3.0/firebird.conf /tmp/wal /dev/shm/wal /data/wal"))
+        cluster.ctl(&format!(
+            "exec {TASK} -- stat -c '%n %d %i' / /usr/bin/tar /etc/firebird/3.0/firebird.conf \
+             /tmp/wal /dev/shm/wal /data/wal"
+        ))
     };
 
     let home = start(cluster)?;
@@ -46,7 +51,8 @@ pub(crate) fn files_keep_their_numbers(lab: &mut VmTestEnv) -> Result<String> {
     Ok(summaries.join("; "))
 }
 
-/// Returns the task's log without runit's warnings about the time: the VMs' clocks differ by minutes.
+/// Returns the task's log without runit's warnings about the time: the VMs' clocks differ by
+/// minutes.
 fn read_log(cluster: &VmCluster) -> Result<String> {
     let log = cluster.ctl(&format!("logs {TASK}"))?;
     Ok(log.split_inclusive('\n').filter(|line| !line.contains("warning: time warp")).collect())
@@ -67,15 +73,22 @@ fn start(cluster: &VmCluster) -> Result<String> {
 
 /// Attaches another file to the loop device that the task's volume needs on `target`.
 fn check_taken_number_is_refused(cluster: &VmCluster, target: &str) -> Result<()> {
-    let minor = cluster
-        .ctl(&format!("exec {TASK} -- python3 -c 'import os; print(os.minor(os.stat(\"/data\").st_dev))'"))?;
+    let minor = cluster.ctl(&format!(
+        "exec {TASK} -- python3 -c 'import os; print(os.minor(os.stat(\"/data\").st_dev))'"
+    ))?;
     let minor = minor.trim();
     let guest = cluster.guest(number_of(target))?;
 
-    guest.run(&format!("truncate -s 1M /tmp/other && losetup /dev/loop{minor} /tmp/other"), SHORT_TIMEOUT)?;
+    guest.run(
+        &format!("truncate -s 1M /tmp/other && losetup /dev/loop{minor} /tmp/other"),
+        SHORT_TIMEOUT,
+    )?;
     let refused = format!("{:?}", cluster.migrate(TASK, target));
     guest.run(&format!("losetup -d /dev/loop{minor}"), SHORT_TIMEOUT)?;
 
-    ensure!(refused.contains(&format!("the device number 7:{minor} is not available")), "{refused}");
+    ensure!(
+        refused.contains(&format!("the device number 7:{minor} is not available")),
+        "{refused}"
+    );
     Ok(())
 }

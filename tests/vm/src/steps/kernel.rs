@@ -1,17 +1,20 @@
-//! Single-VM tests: the kernel-facing crates' assumptions hold on this kernel, and pre-copy works with
-//! soft-dirty bits, the only dirty-page tracking before Linux 6.7.
+//! Single-VM tests: the kernel-facing crates' assumptions hold on this kernel, and pre-copy works
+//! with soft-dirty bits, the only dirty-page tracking before Linux 6.7.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
 
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT};
 use crate::guest::Guest;
 use crate::machine::Kernel;
 use crate::payload::{MOUNT, TestBinary};
 use crate::steps::{TestStep, VmTestEnv};
-use anyhow::{Context, Result, ensure};
-use std::path::Path;
-use std::time::Duration;
 
 /// Name of the step that checks the VM's kernel, init system and cgroup version.
-pub(crate) const ENVIRONMENT_STEP: &str = "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
+pub(crate) const ENVIRONMENT_STEP: &str =
+    "the VM runs Debian's stock kernel, systemd and cgroup v2 only";
 
 /// The steps of the single-VM tier, in order.
 pub const STEPS: [TestStep; 8] = [
@@ -27,14 +30,20 @@ pub const STEPS: [TestStep; 8] = [
         run: encrypts_and_filters,
     },
     TestStep { name: "volumes migrate, and cgroup v2 limits their I/O", run: limits_io },
-    TestStep { name: "state that only this kernel's structs show is carried", run: carries_hidden_state },
-    TestStep { name: "replicas, the page cache and large shared memory migrate", run: migrates_large_state },
+    TestStep {
+        name: "state that only this kernel's structs show is carried",
+        run: carries_hidden_state,
+    },
+    TestStep {
+        name: "replicas, the page cache and large shared memory migrate",
+        run: migrates_large_state,
+    },
 ];
 
 /// Timeout for one test binary.
 const TEST_BINARY_TIMEOUT: Duration = Duration::from_secs(1200);
-/// Timeout for a step's end-to-end tests, by the VM's clock. That clock counts instructions, so while a test
-/// is polling, each VM second takes ten or more host seconds.
+/// Timeout for a step's end-to-end tests, by the VM's clock. That clock counts instructions, so
+/// while a test is polling, each VM second takes ten or more host seconds.
 const E2E_TIMEOUT: Duration = Duration::from_secs(1080);
 /// The test binary that starts a cluster inside the VM, with nodes in network namespaces.
 const CLUSTER_TESTS: &str = "e2e-e2e";
@@ -46,8 +55,10 @@ pub(crate) fn check_environment(lab: &mut VmTestEnv) -> Result<String> {
         release.trim() == Kernel::Stable.version(&lab.images)?,
         "machine runs unexpected kernel {release}"
     );
-    let layout = guest
-        .run("stat -f -c %T /sys/fs/cgroup; cat /proc/1/comm; grep -c cgroup /proc/mounts", SHORT_TIMEOUT)?;
+    let layout = guest.run(
+        "stat -f -c %T /sys/fs/cgroup; cat /proc/1/comm; grep -c cgroup /proc/mounts",
+        SHORT_TIMEOUT,
+    )?;
     ensure!(
         layout == "cgroup2fs\nsystemd\n1\n",
         "expected systemd and a single cgroup v2 mount, found: {layout}"
@@ -72,8 +83,10 @@ fn link_helper_binaries(lab: &VmTestEnv) -> Result<()> {
     for program in lab.tests.iter().filter(|test| test.is_helper) {
         let dir = dir_of(program).display();
         let path = program.path.display();
-        guest
-            .run(&format!("mkdir -p {dir} && ln -sf {MOUNT}/tests/{} {path}", program.name), SHORT_TIMEOUT)?;
+        guest.run(
+            &format!("mkdir -p {dir} && ln -sf {MOUNT}/tests/{} {path}", program.name),
+            SHORT_TIMEOUT,
+        )?;
     }
     Ok(())
 }
@@ -84,10 +97,11 @@ fn kernel_tests(lab: &mut VmTestEnv) -> Result<String> {
     let mut failures = Vec::new();
     for test in lab.tests.iter().filter(|test| !test.is_helper && test.name != CLUSTER_TESTS) {
         for part in test_commands(lab, &test.name)? {
-            // QEMU is slow, so run tests serially and skip performance tests. Also skip the docs test: the VM
-            // has no `docs/`.
+            // QEMU is slow, so run tests serially and skip performance tests. Also skip the docs
+            // test: the VM has no `docs/`.
             let command = format!(
-                "{MOUNT}/tests/{part} --test-threads 1 --skip performance:: --skip compatibility_doc"
+                "{MOUNT}/tests/{part} --test-threads 1 --skip performance:: --skip \
+                 compatibility_doc"
             );
             let output = guest.try_run(&as_service(&command), TEST_BINARY_TIMEOUT)?;
             let ok = output.text.lines().filter(|line| line.ends_with("... ok")).count();
@@ -109,7 +123,8 @@ fn test_commands(lab: &VmTestEnv, binary: &str) -> Result<Vec<String>> {
     if !["runtime-migrate", "checkpoint-pager", "volume-volume"].contains(&binary) {
         return Ok(vec![binary.to_owned()]);
     }
-    let listed = lab.cluster.guest(1)?.run(&format!("{MOUNT}/tests/{binary} --list"), SHORT_TIMEOUT)?;
+    let listed =
+        lab.cluster.guest(1)?.run(&format!("{MOUNT}/tests/{binary} --list"), SHORT_TIMEOUT)?;
     let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
     Ok(names.map(|name| format!("{binary} --exact {name}")).collect())
 }
@@ -169,14 +184,16 @@ fn end_to_end(lab: &VmTestEnv, variables: &str, tests: &str) -> Result<String> {
     mirror_build_layout(&guest, test, &lab.repository)?;
     // Write to a file, because leftover processes of a test would keep a pipe open.
     let script = format!(
-        "{variables} timeout {} {} {tests} --nocapture --test-threads 1 >/tmp/said 2>&1; code=$?; cat /tmp/said; exit $code",
+        "{variables} timeout {} {} {tests} --nocapture --test-threads 1 >/tmp/said 2>&1; code=$?; \
+         cat /tmp/said; exit $code",
         E2E_TIMEOUT.as_secs(),
         test.path.display()
     );
     guest.run(&as_service(&format!("bash -c '{script}'")), TEST_BINARY_TIMEOUT)
 }
 
-/// Recreates cargo's directory layout in the VM, because the test binary looks for the other binaries there.
+/// Recreates cargo's directory layout in the VM, because the test binary looks for the other
+/// binaries there.
 fn mirror_build_layout(guest: &Guest, test: &TestBinary, repository: &Path) -> Result<()> {
     let deps = dir_of(test).display();
     let repository = repository.display();
@@ -197,7 +214,7 @@ fn dir_of(test: &TestBinary) -> &Path {
 fn as_service(command: &str) -> String {
     let limit = TEST_BINARY_TIMEOUT.as_secs() - 10;
     format!(
-        "systemd-run -q --wait --collect --pipe -p Delegate=yes -p LimitNOFILE=20000 -p RuntimeMaxSec={limit} \
-         {command}"
+        "systemd-run -q --wait --collect --pipe -p Delegate=yes -p LimitNOFILE=20000 -p \
+         RuntimeMaxSec={limit} {command}"
     )
 }

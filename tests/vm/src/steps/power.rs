@@ -1,13 +1,15 @@
-//! Tests which tasks run where after a power failure during a migration, and after a clean reboot of all VMs.
+//! Tests which tasks run where after a power failure during a migration, and after a clean reboot
+//! of all VMs.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::view::{Migration, Task};
+use dray_e2e::wait;
 
 use crate::cluster::{FAILPOINTS_DIR, LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
 use crate::counter::GuestCounter;
 use crate::guest::Guest;
 use crate::machine::{BOOT_TIMEOUT, Kernel};
 use crate::steps::{TASK, VmTestEnv, client_summary, number_of, only_runs_on, redis_address};
-use anyhow::{Context, Result, ensure};
-use dray_e2e::view::{Migration, Task};
-use dray_e2e::wait;
 
 /// The VM that loses power. `VmCluster::ctl` and the client run on machine 1.
 const FAILING_NODE: &str = "machine-3";
@@ -41,8 +43,9 @@ impl PausePoint {
     }
 }
 
-/// The target loses power after receiving everything, just before the restore. The task must continue
-/// unaffected on the source, and the target must rejoin the cluster. It reboots into the newer kernel.
+/// The target loses power after receiving everything, just before the restore. The task must
+/// continue unaffected on the source, and the target must rejoin the cluster. It reboots into the
+/// newer kernel.
 pub(crate) fn target_loses_power(lab: &mut VmTestEnv) -> Result<String> {
     let task = task_on(&lab.cluster, TASK, |node| node != FAILING_NODE, "machine-2")?;
     let counter = GuestCounter::start(lab.cluster.guest(1)?, redis_address(task.ip))?;
@@ -67,10 +70,10 @@ pub(crate) fn target_loses_power(lab: &mut VmTestEnv) -> Result<String> {
     Ok(format!("aborted ({}), {}", over.failure, client_summary(&tally)))
 }
 
-/// The source loses power while two tasks migrate to two other VMs. The committed migration must continue on
-/// its target and keep its client's connection. The other is still in pre-copy, so its task is lost and must
-/// restart elsewhere exactly once. When the source comes back, unaware of both outcomes, it must run neither
-/// task.
+/// The source loses power while two tasks migrate to two other VMs. The committed migration must
+/// continue on its target and keep its client's connection. The other is still in pre-copy, so its
+/// task is lost and must restart elsewhere exactly once. When the source comes back, unaware of
+/// both outcomes, it must run neither task.
 pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
     lab.cluster.ensure_on()?;
     let cluster = &lab.cluster;
@@ -93,21 +96,26 @@ pub(crate) fn source_loses_power(lab: &mut VmTestEnv) -> Result<String> {
 
     let cluster = &lab.cluster;
     let after = cluster.await_running(TASK, Some("machine-2"))?;
-    ensure!(after.restarts == committed.restarts, "task was restarted although its migration was committed");
+    ensure!(
+        after.restarts == committed.restarts,
+        "task was restarted although its migration was committed"
+    );
     ensure!(after.epoch > committed.epoch, "task's epoch did not increase with the commit");
     let aborted = await_phase(cluster, known, Migration::is_finished)?;
     // The reason depends on what is noticed first: the silent node, or its broken memory stream.
-    let why = [FAILING_NODE, "stream ended unexpectedly"].iter().any(|why| aborted.failure.contains(why));
+    let why =
+        [FAILING_NODE, "stream ended unexpectedly"].iter().any(|why| aborted.failure.contains(why));
     ensure!(
         aborted.phase == "aborted" && why,
         "expected the migration in pre-copy to abort because of the power failure, got {} {}",
         aborted.phase,
         aborted.failure
     );
-    let restarted = wait::until("the second task to restart on another node", LONG_TIMEOUT, || {
-        let task = cluster.task(SECOND_TASK)?;
-        Ok((task.phase == "running" && task.node != FAILING_NODE).then_some(task))
-    })?;
+    let restarted =
+        wait::until("the second task to restart on another node", LONG_TIMEOUT, || {
+            let task = cluster.task(SECOND_TASK)?;
+            Ok((task.phase == "running" && task.node != FAILING_NODE).then_some(task))
+        })?;
     ensure!(
         restarted.epoch > copied.epoch,
         "epoch of {SECOND_TASK} did not increase when it was rescheduled"
@@ -145,7 +153,8 @@ fn cut_power(lab: &mut VmTestEnv) -> Result<()> {
     Ok(())
 }
 
-/// Powers the failed VM back on, and checks that Redis runs on exactly `nodes` both before and after.
+/// Powers the failed VM back on, and checks that Redis runs on exactly `nodes` both before and
+/// after.
 fn power_on_and_verify(lab: &mut VmTestEnv, kernel: Kernel, nodes: &[&str]) -> Result<()> {
     only_runs_on(&lab.cluster, nodes).context("while the machine is off")?;
     lab.cluster.machine(number_of(FAILING_NODE))?.power_on(kernel)?;
@@ -155,7 +164,11 @@ fn power_on_and_verify(lab: &mut VmTestEnv, kernel: Kernel, nodes: &[&str]) -> R
 }
 
 /// Waits until the migration at index `number` satisfies `wanted`, and returns it.
-fn await_phase(cluster: &VmCluster, number: usize, wanted: fn(&Migration) -> bool) -> Result<Migration> {
+fn await_phase(
+    cluster: &VmCluster,
+    number: usize,
+    wanted: fn(&Migration) -> bool,
+) -> Result<Migration> {
     wait::until("the migration to finish", LONG_TIMEOUT, || {
         Ok(cluster.migrations()?.into_iter().nth(number).filter(wanted))
     })
@@ -182,13 +195,25 @@ pub(crate) fn all_reboot(lab: &mut VmTestEnv) -> Result<String> {
     let tasks = wait::until("every task to run once", BOOT_TIMEOUT, || {
         let tasks = before.iter().map(|task| lab.cluster.await_running(&task.name, None));
         let tasks: Vec<Task> = tasks.collect::<Result<_>>()?;
-        only_runs_on(&lab.cluster, &tasks.iter().map(|task| task.node.as_str()).collect::<Vec<_>>())?;
+        only_runs_on(
+            &lab.cluster,
+            &tasks.iter().map(|task| task.node.as_str()).collect::<Vec<_>>(),
+        )?;
         Ok(Some(tasks))
     })?;
     for (before, after) in before.iter().zip(&tasks) {
-        ensure!(after.ip == before.ip, "IP of {} changed to {} after the reboot", after.name, after.ip);
+        ensure!(
+            after.ip == before.ip,
+            "IP of {} changed to {} after the reboot",
+            after.name,
+            after.ip
+        );
     }
     let counter = GuestCounter::start(lab.cluster.guest(1)?, redis_address(tasks[0].ip))?;
     let tally = counter.stop()?;
-    Ok(format!("{} tasks are running again with the same IPs, {} replies", tasks.len(), tally.requests))
+    Ok(format!(
+        "{} tasks are running again with the same IPs, {} replies",
+        tasks.len(),
+        tally.requests
+    ))
 }

@@ -1,12 +1,14 @@
-//! Migrations that need another kind of machine than the host: cgroup v2 with its controllers, and two CPU models.
+//! Migrations that need another kind of machine than the host: cgroup v2 with its controllers, and
+//! two CPU models.
+
+use anyhow::{Result, ensure};
+use dray_e2e::wait;
+use serde_json::{Value, json};
 
 use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
 use crate::machine::Kernel;
 use crate::payload::MOUNT;
 use crate::steps::{TASK, VmTestEnv, migration_summary, other_than};
-use anyhow::{Result, ensure};
-use dray_e2e::wait;
-use serde_json::{Value, json};
 
 /// The other VMs' CPU, with the features that x86-64-v3 adds.
 const NEWER_CPU: &str = "Nehalem,+xsave,+xsaveopt,+avx,+avx2,+fma,+f16c,+bmi1,+bmi2,+abm,+movbe";
@@ -28,7 +30,9 @@ pub(crate) fn system_container(lab: &mut VmTestEnv) -> Result<String> {
     apply(cluster, "debian", "native", json!({ "image": "debian:13", "systemd": true }))?;
     let home = cluster.await_running("debian-0", None)?.node;
     let run = |script: &str| cluster.ctl(&format!("exec debian-0 -- sh -c '{script}'"));
-    wait::until_ok("systemd to boot", LONG_TIMEOUT, || run("systemctl is-system-running --wait").map(drop))?;
+    wait::until_ok("systemd to boot", LONG_TIMEOUT, || {
+        run("systemctl is-system-running --wait").map(drop)
+    })?;
     run("systemctl set-property --runtime cron MemoryMax=32M CPUWeight=50")?;
     let state = "systemctl is-system-running; systemctl show ssh cron systemd-journald -p MainPID,ActiveState
         cd /sys/fs/cgroup/system.slice/cron.service; cat memory.max cpu.weight pids.max pids.current";
@@ -38,7 +42,8 @@ pub(crate) fn system_container(lab: &mut VmTestEnv) -> Result<String> {
     let after = run(state)?;
     ensure!(after == before, "before:\n{before}\nafter:\n{after}");
     run(
-        "systemctl restart cron && systemd-run --wait -p MemoryMax=16M logger moved && journalctl --sync && journalctl -g moved",
+        "systemctl restart cron && systemd-run --wait -p MemoryMax=16M logger moved && journalctl \
+         --sync && journalctl -g moved",
     )?;
     cluster.ctl("delete workload debian")?;
     Ok(migration_summary(&migration))
@@ -55,7 +60,8 @@ pub(crate) fn cpu_baseline(lab: &mut VmTestEnv) -> Result<String> {
         ("native", "native", python(&[])),
         ("python", "x86-64-v2", python(&[])),
         ("caddy", "x86-64-v2", caddy),
-        // Without the switches, the same program must crash. Otherwise this test would prove nothing.
+        // Without the switches, the same program must crash. Otherwise this test would prove
+        // nothing.
         ("ignorant", "x86-64-v2", python(&["env", "-i"])),
     ];
     for command in ["cordon machine-1", "cordon machine-2"].iter() {
@@ -109,14 +115,18 @@ fn upgrade_cpu(lab: &mut VmTestEnv) -> Result<()> {
     lab.cluster.await_nodes(3)
 }
 
-pub(super) fn apply(cluster: &VmCluster, name: &str, baseline: &str, mut container: Value) -> Result<()> {
+pub(super) fn apply(
+    cluster: &VmCluster,
+    name: &str,
+    baseline: &str,
+    mut container: Value,
+) -> Result<()> {
     container["name"] = "main".into();
     let spec = json!({
         "migration": { "timeout": "10m", "downtimeBudget": "20s" },
         "template": { "cpuBaseline": baseline, "restart": { "mode": "never" }, "containers": [container] },
     });
-    let manifest =
-        json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec });
+    let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": { "name": name }, "spec": spec });
     cluster.guest(1)?.put("/tmp/manifest", manifest.to_string().as_bytes())?;
     cluster.ctl("apply --no-wait -f /tmp/manifest").map(drop)
 }

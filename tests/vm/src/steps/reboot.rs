@@ -1,13 +1,16 @@
-//! Real reboots: a rolling one under load, and a plain one. The admin and the clients are on a fourth machine.
+//! Real reboots: a rolling one under load, and a plain one. The admin and the clients are on a
+//! fourth machine.
 
-use super::{TASK, TestStep, VmTestEnv, installs, starts_redis};
-use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
-use crate::payload::MOUNT;
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::promise::{self, Finish, Load, Site};
 use dray_e2e::view::Node;
 use dray_e2e::wait;
-use std::sync::atomic::{AtomicU32, Ordering};
+
+use super::{TASK, TestStep, VmTestEnv, installs, starts_redis};
+use crate::cluster::{LONG_TIMEOUT, SHORT_TIMEOUT, VmCluster};
+use crate::payload::MOUNT;
 
 /// The steps of the reboot tier.
 pub const STEPS: [TestStep; 3] = [
@@ -36,14 +39,18 @@ impl Site for VmCluster {
         let is_active = format!("systemctl is-active -q {unit}");
         guest.put(
             &file,
-            format!("until [ -e {file}.stop ]; do sleep 2; done | {python} >{file}.out 2>&1").as_bytes(),
+            format!("until [ -e {file}.stop ]; do sleep 2; done | {python} >{file}.out 2>&1")
+                .as_bytes(),
         )?;
         let start = format!(
-            "systemd-run -q --unit={unit} sh {file}; until [ -s {file}.out ]; do sleep 1; done; cat {file}.out"
+            "systemd-run -q --unit={unit} sh {file}; until [ -s {file}.out ]; do sleep 1; done; \
+             cat {file}.out"
         );
         let first = guest.run(&start, 2 * LONG_TIMEOUT)?;
         ensure!(first.trim() == "ready", "{first}");
-        let stop = format!("touch {file}.stop; while {is_active}; do sleep 1; done; tail -n +2 {file}.out");
+        let stop = format!(
+            "touch {file}.stop; while {is_active}; do sleep 1; done; tail -n +2 {file}.out"
+        );
         Ok(Box::new(move || Ok(guest.run(&stop, 2 * LONG_TIMEOUT)?.trim().into())))
     }
 }
@@ -55,7 +62,8 @@ fn boot_id(cluster: &VmCluster, number: usize) -> Result<String> {
 fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
     for image in promise::IMAGES {
-        // A machine that unpacks an image is too slow for the clocks of the idle ones, such as the admin's.
+        // A machine that unpacks an image is too slow for the clocks of the idle ones, such as the
+        // admin's.
         let import = || cluster.ctl(&format!("image import {MOUNT}/images/{image}.tar")).map(drop);
         wait::until_ok(&format!("{image} to be imported"), 2 * LONG_TIMEOUT, import)?;
     }
@@ -63,7 +71,8 @@ fn reboots_in_turn(lab: &mut VmTestEnv) -> Result<String> {
     let load = Load { websockets: 1000, transactions_per_second: 2, is_emulated: true };
     let before = boot_ids()?;
     let follow = "DRAY_CONFIG=/root/dray.yaml clusterctl cluster reboot";
-    let report = promise::check(cluster, load, || cluster.admin()?.run(follow, 6 * LONG_TIMEOUT).map(drop))?;
+    let report =
+        promise::check(cluster, load, || cluster.admin()?.run(follow, 6 * LONG_TIMEOUT).map(drop))?;
     ensure!(boot_ids()?.iter().all(|id| !before.contains(id)), "a machine hasn't rebooted");
     Ok(report.to_string())
 }
@@ -83,8 +92,11 @@ fn reboots_plainly(lab: &mut VmTestEnv) -> Result<String> {
     wait::until("the node to be uncordoned", LONG_TIMEOUT, || {
         Ok(cluster.list::<Node>("nodes")?.iter().all(|node| !node.cordoned).then_some(()))
     })?;
-    let migrated =
-        cluster.migrations()?.split_off(earlier).into_iter().find(|migration| migration.task == TASK);
+    let migrated = cluster
+        .migrations()?
+        .split_off(earlier)
+        .into_iter()
+        .find(|migration| migration.task == TASK);
     migrated.context("the task wasn't migrated")?;
     let task = cluster.task(TASK)?;
     ensure!(task.node != node && task.restarts == 0, "{task:?}");

@@ -1,16 +1,18 @@
-//! Rolling upgrade test: upgrades one VM at a time to a simulated next release, following `docs/install.md`,
-//! while a task with a connected client migrates between old and new agents.
+//! Rolling upgrade test: upgrades one VM at a time to a simulated next release, following
+//! `docs/install.md`, while a task with a connected client migrates between old and new agents.
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::wait;
 
 use crate::cluster::{LONG_TIMEOUT, VmCluster};
 use crate::counter::GuestCounter;
 use crate::payload::MOUNT;
 use crate::steps::{TASK, VmTestEnv, client_summary, migration_summary, redis_address};
-use anyhow::{Context, Result, ensure};
-use dray_e2e::wait;
 
-/// The task's migration targets after each VM's upgrade: to a new agent and back to an old one, then to the
-/// second upgraded VM, then to the last.
-const TARGETS_AFTER_UPGRADE: [&[&str]; 3] = [&["machine-1", "machine-3"], &["machine-2"], &["machine-3"]];
+/// The task's migration targets after each VM's upgrade: to a new agent and back to an old one,
+/// then to the second upgraded VM, then to the last.
+const TARGETS_AFTER_UPGRADE: [&[&str]; 3] =
+    [&["machine-1", "machine-3"], &["machine-2"], &["machine-3"]];
 
 pub(crate) fn upgrades(lab: &mut VmTestEnv) -> Result<String> {
     let cluster = &lab.cluster;
@@ -29,10 +31,9 @@ pub(crate) fn upgrades(lab: &mut VmTestEnv) -> Result<String> {
         cluster.guest(machine)?.run(&format!("dpkg -i {MOUNT}/packages/*.deb"), LONG_TIMEOUT)?;
         cluster.await_nodes(3)?;
         for target in way {
-            moves.extend(
-                migrate_to(cluster, target)
-                    .with_context(|| format!("migration failed with {machine} of 3 machines upgraded"))?,
-            );
+            moves.extend(migrate_to(cluster, target).with_context(|| {
+                format!("migration failed with {machine} of 3 machines upgraded")
+            })?);
         }
     }
     await_cluster_version(cluster)?;

@@ -1,17 +1,19 @@
 //! Collects the tail of each task's log for a support bundle.
 
-use super::{BundleCollector, file_name, is_unresponsive};
-use crate::cmd::debug::tail::LogTail;
-use crate::cmd::logs::read;
-use crate::output::text::rfc3339;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
 use anyhow::Result;
 use dray_api::Object as _;
 use dray_client::Client;
 use dray_proto::time::WireTime;
 use dray_proto::v1::{LogLine, LogsRequest, Stream, Task};
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
 use tonic::Code;
+
+use super::{BundleCollector, file_name, is_unresponsive};
+use crate::cmd::debug::tail::LogTail;
+use crate::cmd::logs::read;
+use crate::output::text::rfc3339;
 
 /// Maximum number of lines of each container log in a support bundle.
 const MAX_LOG_LINES: u64 = 1000;
@@ -28,7 +30,11 @@ struct LogSource<'t> {
 }
 
 /// Collects the logs of `tasks` in order, including the previous logs of restarted containers.
-pub(super) async fn collect(to: &mut BundleCollector<'_>, client: &Client, tasks: &[&Task]) -> Result<()> {
+pub(super) async fn collect(
+    to: &mut BundleCollector<'_>,
+    client: &Client,
+    tasks: &[&Task],
+) -> Result<()> {
     let started = Instant::now();
     let mut silent = BTreeSet::new();
     for (i, task) in tasks.iter().enumerate() {
@@ -61,14 +67,23 @@ pub(super) async fn collect(to: &mut BundleCollector<'_>, client: &Client, tasks
 }
 
 fn logs_of(task: &Task) -> impl Iterator<Item = LogSource<'_>> {
-    let names =
-        task.containers.iter().map(|one| one.name.as_str()).chain(task.containers.is_empty().then_some(""));
+    let names = task
+        .containers
+        .iter()
+        .map(|one| one.name.as_str())
+        .chain(task.containers.is_empty().then_some(""));
     let runs = [false, true].into_iter().take(if task.restarts > 0 { 2 } else { 1 });
-    names.flat_map(move |container| runs.clone().map(move |previous| LogSource { task, container, previous }))
+    names.flat_map(move |container| {
+        runs.clone().map(move |previous| LogSource { task, container, previous })
+    })
 }
 
 /// Adds one container log to the support bundle. Returns whether the task's node responded.
-async fn collect_one(to: &mut BundleCollector<'_>, client: &Client, wanted: &LogSource<'_>) -> Result<bool> {
+async fn collect_one(
+    to: &mut BundleCollector<'_>,
+    client: &Client,
+    wanted: &LogSource<'_>,
+) -> Result<bool> {
     let LogSource { task, container, previous } = *wanted;
     let whose = if container.is_empty() {
         file_name(task.name())

@@ -1,7 +1,8 @@
 //! Tests for instances adopted after an agent restart, about which the new agent may know little.
 
-use super::*;
 use dray_model::task::TaskPhase;
+
+use super::*;
 
 /// Returns a node whose agent has adopted one instance in the given stage.
 fn adopted(instance: &str, stage: InstanceStage) -> TestNode {
@@ -10,8 +11,8 @@ fn adopted(instance: &str, stage: InstanceStage) -> TestNode {
     node
 }
 
-/// Regression test: when simulated agents lost writes to their persisted assignment, a task ran on both
-/// nodes.
+/// Regression test: when simulated agents lost writes to their persisted assignment, a task ran on
+/// both nodes.
 #[test]
 fn frozen_source_of_unrecorded_migration_stays_frozen() {
     let mut node = adopted("redis-0@1", InstanceStage::Frozen);
@@ -42,7 +43,10 @@ fn unresponsive_instance_is_left_alone() {
         let reports = StatusReports::new(&assigned, &node.observed);
         assert!(reports.migrations.is_empty(), "{part:?}");
         // The scheduler ignores the `Unknown` phase.
-        assert!(reports.tasks.values().all(|report| report.phase == TaskPhase::Unknown), "{part:?}");
+        assert!(
+            reports.tasks.values().all(|report| report.phase == TaskPhase::Unknown),
+            "{part:?}"
+        );
     }
     assert_eq!(
         adopted("redis-0@1", InstanceStage::Unresponsive).step(&assignment(&[], &[])),

@@ -1,14 +1,16 @@
 //! Checkpoint tests: a checkpoint is taken once, the assignment decides whether the task is thawed
 //! afterwards, and a restore is retried until the container has run.
 
-use super::*;
-use crate::report::checkpoint_file_reports;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use dray_model::assignment::CheckpointEvent;
 use dray_model::checkpoint::{CheckpointFile, CheckpointStats, CheckpointSubject};
 use dray_model::spec::RestartMode;
 use dray_model::task::TaskPhase;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+
+use super::*;
+use crate::report::checkpoint_file_reports;
 
 fn checkpoint_request(name: &str, leave_running: bool) -> CheckpointAssignment {
     let spec = serde_json::json!({
@@ -26,7 +28,12 @@ fn checkpoint_request(name: &str, leave_running: bool) -> CheckpointAssignment {
             image_digest: None,
             base: None,
         },
-        action: CheckpointAction::Take { epoch: Epoch(1), leave_running, params, deadline_ms: 60_000 },
+        action: CheckpointAction::Take {
+            epoch: Epoch(1),
+            leave_running,
+            params,
+            deadline_ms: 60_000,
+        },
         holders: Vec::new(),
         readers: Default::default(),
     }
@@ -39,7 +46,11 @@ fn with_checkpoint(order: &CheckpointAssignment) -> Assignment {
 }
 
 fn checkpoint_event(node: &TestNode, wanted: &Assignment) -> Option<CheckpointEvent> {
-    StatusReports::new(wanted, &node.observed).checkpoints.into_values().next().map(|report| report.event)
+    StatusReports::new(wanted, &node.observed)
+        .checkpoints
+        .into_values()
+        .next()
+        .map(|report| report.event)
 }
 
 fn file() -> CheckpointFile {
@@ -61,14 +72,20 @@ fn running() -> TestNode {
 fn checkpoint_is_taken_once_and_reported() {
     let mut node = running();
     let wanted = with_checkpoint(&checkpoint_request("one", true));
-    assert_eq!(node.step(&wanted), [InstanceAction::Checkpoint(checkpoint_request("one", true).into())]);
+    assert_eq!(
+        node.step(&wanted),
+        [InstanceAction::Checkpoint(checkpoint_request("one", true).into())]
+    );
     assert_eq!((node.step(&wanted), checkpoint_event(&node, &wanted)), (vec![], None));
     node.observe("redis-0@1", captured(false));
     assert_eq!(node.step(&wanted), []);
     let taken = CheckpointEvent::Taken { file: file(), stats: CheckpointStats::default() };
     assert_eq!(checkpoint_event(&node, &wanted), Some(taken));
     let next = with_checkpoint(&checkpoint_request("two", true));
-    assert_eq!(node.step(&next), [InstanceAction::Checkpoint(checkpoint_request("two", true).into())]);
+    assert_eq!(
+        node.step(&next),
+        [InstanceAction::Checkpoint(checkpoint_request("two", true).into())]
+    );
 }
 
 #[test]
@@ -90,7 +107,10 @@ fn canceled_checkpoint_resumes_task() {
     assert_eq!(node.step(&assignment(&[task(1, DesiredState::Run)], &[])), [InstanceAction::Thaw]);
     let mut node = running();
     node.step(&with_checkpoint(&checkpoint_request("one", true)));
-    assert_eq!(node.step(&assignment(&[task(1, DesiredState::Run)], &[])), [InstanceAction::Cancel]);
+    assert_eq!(
+        node.step(&assignment(&[task(1, DesiredState::Run)], &[])),
+        [InstanceAction::Cancel]
+    );
 }
 
 #[test]
@@ -98,9 +118,15 @@ fn failed_checkpoint_thaws_task() {
     let mut node = running();
     let wanted = with_checkpoint(&checkpoint_request("one", false));
     node.step(&wanted);
-    node.observe("redis-0@1", InstanceEvent::CaptureFailed { message: "no room".into(), frozen: true });
+    node.observe(
+        "redis-0@1",
+        InstanceEvent::CaptureFailed { message: "no room".into(), frozen: true },
+    );
     assert_eq!(node.step(&wanted), [InstanceAction::Thaw]);
-    assert_eq!(checkpoint_event(&node, &wanted), Some(CheckpointEvent::Failed { failure: "no room".into() }));
+    assert_eq!(
+        checkpoint_event(&node, &wanted),
+        Some(CheckpointEvent::Failed { failure: "no room".into() })
+    );
     node.observe("redis-0@1", InstanceEvent::Thawed);
     assert_eq!(node.step(&wanted), [], "a failed checkpoint is not retried");
 }
@@ -111,7 +137,10 @@ fn exit_during_checkpoint_fails_it() {
     let wanted = with_checkpoint(&checkpoint_request("one", true));
     node.step(&wanted);
     node.observe("redis-0@1", exit(1));
-    node.observe("redis-0@1", InstanceEvent::CaptureFailed { message: "it is gone".into(), frozen: false });
+    node.observe(
+        "redis-0@1",
+        InstanceEvent::CaptureFailed { message: "it is gone".into(), frozen: false },
+    );
     assert_eq!(
         checkpoint_event(&node, &wanted),
         Some(CheckpointEvent::Failed { failure: "it is gone".into() })
@@ -121,7 +150,8 @@ fn exit_during_checkpoint_fails_it() {
 
 #[test]
 fn restore_is_retried_until_container_has_run() {
-    let restored = TaskAssignment { restore: Some("one".parse().unwrap()), ..task(1, DesiredState::Run) };
+    let restored =
+        TaskAssignment { restore: Some("one".parse().unwrap()), ..task(1, DesiredState::Run) };
     let wanted = assignment(std::slice::from_ref(&restored), &[]);
     let mut node = TestNode::default();
     assert_eq!(node.step(&wanted), [InstanceAction::Start(restored.clone())]);
@@ -129,7 +159,11 @@ fn restore_is_retried_until_container_has_run() {
     node.observe("redis-0@1", exit(255));
     node.observe("redis-0@1", InstanceEvent::StartFailed { message: "no file".into() });
     node.now_ms = 60_000;
-    assert_eq!(node.step(&wanted), [InstanceAction::Start(restored)], "must not fall back to the image");
+    assert_eq!(
+        node.step(&wanted),
+        [InstanceAction::Start(restored)],
+        "must not fall back to the image"
+    );
     node.observe("redis-0@1", InstanceEvent::Started);
     node.observe("redis-0@1", exit(1));
     node.now_ms = 120_000;
@@ -142,7 +176,8 @@ fn restore_is_retried_until_container_has_run() {
 
 #[test]
 fn interrupted_restore_is_retried_from_checkpoint() {
-    let mut restored = TaskAssignment { restore: Some("one".parse().unwrap()), ..task(1, DesiredState::Run) };
+    let mut restored =
+        TaskAssignment { restore: Some("one".parse().unwrap()), ..task(1, DesiredState::Run) };
     Arc::make_mut(&mut restored.template).restart.mode = RestartMode::Never;
     let wanted = assignment(std::slice::from_ref(&restored), &[]);
     for (stage, phase, next) in [
@@ -155,10 +190,14 @@ fn interrupted_restore_is_retried_from_checkpoint() {
     ] {
         let mut node = TestNode { now_ms: 60_000, ..TestNode::default() };
         let mut found = Instance::new(stage, 0);
-        found.last_exit = Some(Exit { code: 255, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 });
+        found.last_exit =
+            Some(Exit { code: 255, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 });
         node.observed.instances.insert("redis-0@1".parse().unwrap(), found);
-        let reported =
-            StatusReports::new(&wanted, &node.observed).tasks.into_values().next().map(|report| report.phase);
+        let reported = StatusReports::new(&wanted, &node.observed)
+            .tasks
+            .into_values()
+            .next()
+            .map(|report| report.phase);
         assert_eq!((reported, node.step(&wanted)), (Some(phase), vec![next]), "{stage:?}");
     }
 }
@@ -177,11 +216,17 @@ fn file_is_reported_again_if_node_is_not_a_holder() {
     };
     let known = CheckpointAssignment { holders: vec![here], ..released.clone() };
     let other = CheckpointFile { digest: "sha256:2".into(), ..file() };
-    assert_eq!(reports(&BTreeMap::new(), known.clone()), [CheckpointEvent::Held { digest: file().digest }]);
+    assert_eq!(
+        reports(&BTreeMap::new(), known.clone()),
+        [CheckpointEvent::Held { digest: file().digest }]
+    );
     assert_eq!(reports(&kept, known), []);
     assert_eq!(reports(&kept, released.clone()), reports(&BTreeMap::new(), released.clone()));
     assert_eq!(
-        reports(&kept, CheckpointAssignment { action: CheckpointAction::Keep { file: other }, ..released }),
+        reports(
+            &kept,
+            CheckpointAssignment { action: CheckpointAction::Keep { file: other }, ..released }
+        ),
         []
     );
 }

@@ -1,10 +1,11 @@
 //! Tests for how probe results affect a container.
 
+use dray_model::spec::{RestartMode, RestartPolicy};
+use dray_model::{DesiredState, TaskPhase};
+
 use super::*;
 use crate::health::HealthStatus;
 use crate::observed::probe_targets;
-use dray_model::spec::{RestartMode, RestartPolicy};
-use dray_model::{DesiredState, TaskPhase};
 
 fn unhealthy() -> InstanceEvent {
     InstanceEvent::HealthChanged(HealthStatus::Unhealthy {
@@ -25,11 +26,16 @@ fn task_is_unready_until_probe_succeeds() {
     node.step(&run);
     node.observe(
         "redis-0@1",
-        InstanceEvent::HealthChanged(HealthStatus::Unready { reason: "readiness: no result yet".into() }),
+        InstanceEvent::HealthChanged(HealthStatus::Unready {
+            reason: "readiness: no result yet".into(),
+        }),
     );
     assert_eq!(reported(&node, &run), (TaskPhase::Preparing, true, String::new()));
     node.observe("redis-0@1", InstanceEvent::Started);
-    assert_eq!(reported(&node, &run), (TaskPhase::Running, false, "readiness: no result yet".into()));
+    assert_eq!(
+        reported(&node, &run),
+        (TaskPhase::Running, false, "readiness: no result yet".into())
+    );
     node.observe("redis-0@1", InstanceEvent::HealthChanged(HealthStatus::Ready));
     assert_eq!(reported(&node, &run), (TaskPhase::Running, true, String::new()));
 }
@@ -64,8 +70,10 @@ fn restart_policy_applies_to_unhealthy_container() {
         let mut node = TestNode::default();
         let restart = RestartPolicy { mode, ..RestartPolicy::default() };
         let template = Template { restart, ..template() };
-        let run =
-            assignment(&[TaskAssignment { template: template.into(), ..task(1, DesiredState::Run) }], &[]);
+        let run = assignment(
+            &[TaskAssignment { template: template.into(), ..task(1, DesiredState::Run) }],
+            &[],
+        );
         node.step(&run);
         for event in [InstanceEvent::Started, unhealthy()] {
             node.observe("redis-0@1", event);
@@ -76,12 +84,15 @@ fn restart_policy_applies_to_unhealthy_container() {
     }
 }
 
-/// If an unhealthy task's probes still fail after it migrates, the target node restarts the container.
+/// If an unhealthy task's probes still fail after it migrates, the target node restarts the
+/// container.
 #[test]
 fn migration_continues_when_task_is_unhealthy() {
     let mut node = TestNode::default();
-    let moving =
-        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    let moving = assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Prepared)],
+    );
     node.step(&assignment(&[task(1, DesiredState::Run)], &[]));
     node.observe("redis-0@1", InstanceEvent::Started);
     assert!(matches!(node.step(&moving)[..], [InstanceAction::Send(_)]));

@@ -26,15 +26,18 @@ fn paused_task_is_unready_and_not_probed() {
     node.observe("redis-0@1", changed(true));
     assert_eq!(node.step(&wanted(true)), []);
     assert!(probe_targets(&wanted(true), &node.observed).is_empty());
-    let report = StatusReports::new(&wanted(true), &node.observed).tasks.into_values().next().unwrap();
+    let report =
+        StatusReports::new(&wanted(true), &node.observed).tasks.into_values().next().unwrap();
     assert!(report.paused && report.unready);
 }
 
 #[test]
 fn migration_waits_for_unpause() {
     let mut node = pausing();
-    let moving =
-        assignment(&[task(1, DesiredState::Run)], &[migration(Side::Source, MigrationPhase::Prepared)]);
+    let moving = assignment(
+        &[task(1, DesiredState::Run)],
+        &[migration(Side::Source, MigrationPhase::Prepared)],
+    );
     assert_eq!(node.step(&moving), []);
     node.observe("redis-0@1", changed(true));
     assert_eq!(node.step(&moving), [InstanceAction::Unpause]);

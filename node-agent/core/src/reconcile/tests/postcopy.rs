@@ -48,7 +48,9 @@ fn source_without_memory_reports_cleaned() {
 #[test]
 fn restarted_source_stays_retained() {
     let mut node = TestNode::default();
-    node.observed.instances.insert("redis-0@1".parse().unwrap(), Instance::new(InstanceStage::Frozen, 0));
+    node.observed
+        .instances
+        .insert("redis-0@1".parse().unwrap(), Instance::new(InstanceStage::Frozen, 0));
     let resumed = assignment(&[], &[postcopy_migration(Side::Source, MigrationPhase::Resumed)]);
     assert_eq!((node.step(&resumed), node.step(&resumed)), (vec![InstanceAction::Retain], vec![]));
 }
@@ -59,7 +61,9 @@ fn target_reports_filled() {
     let mut adopted = Instance::new(InstanceStage::Running, 0);
     adopted.filling = true;
     node.observed.instances.insert("redis-0@2".parse().unwrap(), adopted);
-    let at = |phase| assignment(&[task(2, DesiredState::Run)], &[postcopy_migration(Side::Target, phase)]);
+    let at = |phase| {
+        assignment(&[task(2, DesiredState::Run)], &[postcopy_migration(Side::Target, phase)])
+    };
     let resumed = at(MigrationPhase::Resumed);
     assert_eq!(node.milestone(&at(MigrationPhase::Committed)), Some(Milestone::Resumed));
     assert_eq!(node.milestone(&resumed), None);

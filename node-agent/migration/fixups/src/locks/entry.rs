@@ -22,7 +22,8 @@ pub struct FileLock {
 pub enum LockKind {
     /// Acquired with `F_SETLK` and owned by a process.
     Posix,
-    /// Acquired with `F_OFD_SETLK` and owned by an open file description, which several processes may share.
+    /// Acquired with `F_OFD_SETLK` and owned by an open file description, which several processes
+    /// may share.
     OpenFile,
     /// Acquired with flock(2) and owned by an open file description. Always covers the whole file.
     Flock,
@@ -41,8 +42,8 @@ pub enum LockAccess {
 /// A lock line from `/proc/locks` or `/proc/PID/fdinfo/FD` (proc_locks(5), proc_pid_fdinfo(5)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockEntry {
-    /// PID that acquired the lock: -1 for [`LockKind::OpenFile`], or 0 if the process is not visible in this PID
-    /// namespace.
+    /// PID that acquired the lock: -1 for [`LockKind::OpenFile`], or 0 if the process is not
+    /// visible in this PID namespace.
     pub holder: i32,
     /// The file's device and inode.
     pub file: (u64, u64),
@@ -50,8 +51,9 @@ pub struct LockEntry {
 }
 
 impl LockEntry {
-    /// Parses a line such as `1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF`. Returns `None` for blocked lock
-    /// requests (marked `->`) and for leases that are being broken, since neither counts as held.
+    /// Parses a line such as `1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF`. Returns `None` for
+    /// blocked lock requests (marked `->`) and for leases that are being broken, since neither
+    /// counts as held.
     pub fn parse(line: &str) -> Option<Self> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
         let [_number, kind, state, access, holder, file, start, last] = fields.as_slice() else {
@@ -122,7 +124,11 @@ mod tests {
     #[test]
     fn parses_every_lock_kind() {
         check("1: POSIX  ADVISORY  WRITE 707 fe:00:26 0 EOF", 707, "a POSIX write lock");
-        check("2: POSIX  ADVISORY  READ 707 fe:00:26 120 127", 707, "a POSIX read lock of bytes 120 to 127");
+        check(
+            "2: POSIX  ADVISORY  READ 707 fe:00:26 120 127",
+            707,
+            "a POSIX read lock of bytes 120 to 127",
+        );
         check(
             "3: OFDLCK ADVISORY  READ -1 fe:00:26 8 EOF",
             -1,
@@ -143,7 +149,8 @@ mod tests {
     #[test]
     fn extracts_locks_from_fdinfo() {
         let info = "pos:\t0\nflags:\t02100002\nlock:\t1: POSIX  ADVISORY  WRITE 7 fe:00:26 120 120\nlock:\t2: FLOCK  ADVISORY  READ 7 fe:00:26 0 EOF\n";
-        let kinds: Vec<LockKind> = LockEntry::parse_fdinfo(info).map(|entry| entry.lock.kind).collect();
+        let kinds: Vec<LockKind> =
+            LockEntry::parse_fdinfo(info).map(|entry| entry.lock.kind).collect();
         assert_eq!(kinds, [LockKind::Posix, LockKind::Flock]);
     }
 }

@@ -1,11 +1,16 @@
 //! Acquires a file lock in another process by making it execute syscalls through ptrace.
 
-use super::{FileLock, LockAccess, LockKind};
 use dray_process::inject::{InjectError, InjectionSession};
 
-/// Makes the tracee acquire `lock` through its descriptor `fd`. Fails instead of blocking if the lock is
-/// contended.
-pub(super) fn acquire(session: &mut InjectionSession, fd: i32, lock: FileLock) -> Result<(), InjectError> {
+use super::{FileLock, LockAccess, LockKind};
+
+/// Makes the tracee acquire `lock` through its descriptor `fd`. Fails instead of blocking if the
+/// lock is contended.
+pub(super) fn acquire(
+    session: &mut InjectionSession,
+    fd: i32,
+    lock: FileLock,
+) -> Result<(), InjectError> {
     let fd = fd.cast_unsigned().into();
     let access = match lock.access {
         LockAccess::Read => libc::F_RDLCK,
@@ -15,9 +20,15 @@ pub(super) fn acquire(session: &mut InjectionSession, fd: i32, lock: FileLock) -
         session.syscall(number, [fd, command.cast_unsigned().into(), argument, 0, 0, 0]).map(drop)
     };
     match (lock.kind, lock.access) {
-        (LockKind::Flock, LockAccess::Read) => call(libc::SYS_flock, libc::LOCK_SH | libc::LOCK_NB, 0),
-        (LockKind::Flock, LockAccess::Write) => call(libc::SYS_flock, libc::LOCK_EX | libc::LOCK_NB, 0),
-        (LockKind::Lease, _) => call(libc::SYS_fcntl, libc::F_SETLEASE, access.cast_unsigned().into()),
+        (LockKind::Flock, LockAccess::Read) => {
+            call(libc::SYS_flock, libc::LOCK_SH | libc::LOCK_NB, 0)
+        }
+        (LockKind::Flock, LockAccess::Write) => {
+            call(libc::SYS_flock, libc::LOCK_EX | libc::LOCK_NB, 0)
+        }
+        (LockKind::Lease, _) => {
+            call(libc::SYS_fcntl, libc::F_SETLEASE, access.cast_unsigned().into())
+        }
         (LockKind::Posix, _) => acquire_range(session, fd, libc::F_SETLK, access, lock),
         (LockKind::OpenFile, _) => acquire_range(session, fd, libc::F_OFD_SETLK, access, lock),
     }
@@ -33,11 +44,13 @@ fn acquire_range(
 ) -> Result<(), InjectError> {
     // A length of zero locks up to the end of the file, even as it grows.
     let bytes = lock.last.map_or(0, |last| last + 1 - lock.start);
-    // `struct flock`: `l_type` and `l_whence` (SEEK_SET) in the first word, then `l_start`, `l_len` and a
-    // zero `l_pid`.
+    // `struct flock`: `l_type` and `l_whence` (SEEK_SET) in the first word, then `l_start`, `l_len`
+    // and a zero `l_pid`.
     let words = [access.cast_unsigned().into(), lock.start, bytes, 0];
     session.with_scratch_page(|session, page| {
         session.write(page, &words.map(u64::to_ne_bytes).concat())?;
-        session.syscall(libc::SYS_fcntl, [fd, command.cast_unsigned().into(), page, 0, 0, 0]).map(drop)
+        session
+            .syscall(libc::SYS_fcntl, [fd, command.cast_unsigned().into(), page, 0, 0, 0])
+            .map(drop)
     })
 }

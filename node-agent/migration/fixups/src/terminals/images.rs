@@ -1,29 +1,29 @@
 //! Adds missing terminal information to CRIU's images.
 //!
-//! **`/dev/tty` descriptors.** Shells, pagers and `sudo` keep one open. CRIU refuses to dump nearly all of
-//! them, because it could not reopen them in a process that has lost its terminal. So the dump declares
-//! `/dev/tty` an external terminal. CRIU then saves everything about such a descriptor except its path, which
-//! this module adds. The restore declares no external terminal.
+//! **`/dev/tty` descriptors.** Shells, pagers and `sudo` keep one open. CRIU refuses to dump nearly
+//! all of them, because it could not reopen them in a process that has lost its terminal. So the
+//! dump declares `/dev/tty` an external terminal. CRIU then saves everything about such a
+//! descriptor except its path, which this module adds. The restore declares no external terminal.
 //!
-//! **The session of the container's own terminal.** CRIU takes the session from the first process that has
-//! the terminal open. If that process has passed the terminal to another session, as `dumb-init` does, CRIU
-//! records no session and the restore fails.
+//! **The session of the container's own terminal.** CRIU takes the session from the first process
+//! that has the terminal open. If that process has passed the terminal to another session, as
+//! `dumb-init` does, CRIU records no session and the restore fails.
 //!
-//! **An exited foreground job.** A shell has one after each command, until it reclaims the terminal. CRIU
-//! cannot put an empty process group in the foreground, so the images name the session leader's group
-//! instead, and the restore corrects that later.
+//! **An exited foreground job.** A shell has one after each command, until it reclaims the
+//! terminal. CRIU cannot put an empty process group in the foreground, so the images name the
+//! session leader's group instead, and the restore corrects that later.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
+use dray_criu::image::MAGIC_BYTES;
+use dray_criu::wire::{join_body, split_body};
+use dray_linux::error::OsContext;
 use prost::Message;
 use rustix::fs::makedev;
 
 use super::{Terminal, TerminalError};
-use dray_criu::image::MAGIC_BYTES;
-use dray_criu::wire::{join_body, split_body};
-use dray_linux::error::OsContext;
 
 /// The CRIU image that lists all open files.
 const FILES_IMAGE: &str = "files.img";
@@ -88,7 +88,8 @@ struct TtyInfo {
     foreground: i32,
 }
 
-/// Returns the `--external` dump argument that declares the container's `/dev/tty` an external terminal.
+/// Returns the `--external` dump argument that declares the container's `/dev/tty` an external
+/// terminal.
 pub fn external(root: &Path) -> Option<String> {
     let devices = fs::symlink_metadata(root.join("dev")).ok()?;
     Some(format!("tty[{:x}:{:x}]", makedev(5, 0), devices.dev()))
@@ -99,8 +100,8 @@ pub(super) fn have_terminals(images: &Path) -> bool {
     images.join(TTY_INFO_IMAGE).exists()
 }
 
-/// Adds `/dev/tty` paths and terminal sessions to the CRIU images. Also fills in any foreground process
-/// groups of `terminals` that only the images record.
+/// Adds `/dev/tty` paths and terminal sessions to the CRIU images. Also fills in any foreground
+/// process groups of `terminals` that only the images record.
 pub(super) fn complete(images: &Path, terminals: &mut [Terminal]) -> Result<(), TerminalError> {
     patch(&images.join(FILES_IMAGE), add_paths)?;
     patch(&images.join(TTY_INFO_IMAGE), |entries| {
@@ -109,11 +110,15 @@ pub(super) fn complete(images: &Path, terminals: &mut [Terminal]) -> Result<(), 
 }
 
 fn add_paths(entries: &mut Vec<Vec<u8>>) -> io::Result<()> {
-    let files = entries.iter().map(|entry| File::decode(entry.as_slice())).collect::<Result<Vec<_>, _>>()?;
+    let files = entries
+        .iter()
+        .map(|entry| File::decode(entry.as_slice()))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut id = files.iter().map(|file| file.id).max().unwrap_or(0);
     for (at, mut file) in files.into_iter().enumerate() {
         let has_unknown_fields = file.encoded_len() < entries[at].len();
-        let Some(terminal) = file.terminal.as_mut().filter(|terminal| terminal.named.is_none()) else {
+        let Some(terminal) = file.terminal.as_mut().filter(|terminal| terminal.named.is_none())
+        else {
             continue;
         };
         // prost drops unknown fields, which would hide them from image validation.
@@ -139,7 +144,8 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
         let found = TtyInfo::decode(entry.as_slice())?;
         let wanted = TtyInfo { session: session.leader, foreground, ..found };
         if found.id / 2 == terminal.number && found != wanted {
-            session.foreground = session.foreground.or((found.foreground != 0).then_some(found.foreground));
+            session.foreground =
+                session.foreground.or((found.foreground != 0).then_some(found.foreground));
             // In protobuf, the last occurrence of a field wins.
             entry.extend(wanted.encode_to_vec());
         }
@@ -148,11 +154,16 @@ fn add_session(entries: &mut [Vec<u8>], terminal: &mut Terminal) -> io::Result<(
 }
 
 /// Applies `edit` to the length-prefixed entries of a CRIU image and rewrites the file.
-fn patch(path: &Path, edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>) -> Result<(), TerminalError> {
+fn patch(
+    path: &Path,
+    edit: impl FnOnce(&mut Vec<Vec<u8>>) -> io::Result<()>,
+) -> Result<(), TerminalError> {
     let rewrite = || {
         let image = fs::read(path)?;
-        let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
-        let entries = split_body(body).map(|entry| entry.map(<[u8]>::to_vec).map_err(io::Error::other));
+        let (magic, body) =
+            image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
+        let entries =
+            split_body(body).map(|entry| entry.map(<[u8]>::to_vec).map_err(io::Error::other));
         let mut entries = entries.collect::<io::Result<_>>()?;
         edit(&mut entries)?;
         fs::write(path, [magic, &join_body(entries)].concat())

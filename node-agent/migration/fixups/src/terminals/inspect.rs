@@ -3,14 +3,13 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::{fs, io};
 
+use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::name::Name;
+use dray_process::sys::terminal::slave_device;
 use procfs::FromRead;
 use procfs::process::Stat;
 use rustix::fs::{FileType, fstat, major, minor};
 use rustix::termios::tcgetwinsize;
-
-use dray_linux::process::{duplicate_fd, pidfd};
-use dray_process::name::Name;
-use dray_process::sys::terminal::slave_device;
 
 /// Device major number of pseudoterminal slaves. The minor number is the index under `/dev/pts`.
 const SLAVE_MAJOR: u32 = 136;
@@ -34,8 +33,8 @@ pub struct ProcessTerminals {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TerminalFd {
     pub(super) device: TerminalDevice,
-    /// The terminal's index under `/dev/pts`. `None` for a `/dev/tty` descriptor whose terminal has been hung
-    /// up.
+    /// The terminal's index under `/dev/pts`. `None` for a `/dev/tty` descriptor whose terminal has
+    /// been hung up.
     pub(super) number: Option<u32>,
     /// Window size. `None` if the terminal has been hung up.
     pub(super) size: Option<[u16; 4]>,
@@ -53,10 +52,11 @@ pub(super) enum TerminalDevice {
 impl ProcessTerminals {
     /// Reads the terminal state of process `pid` and of the listed descriptors.
     pub fn read(pid: i32, descriptors: &[i32]) -> io::Result<Self> {
-        let stat =
-            Stat::from_read(fs::read(format!("/proc/{pid}/stat"))?.as_slice()).map_err(io::Error::other)?;
+        let stat = Stat::from_read(fs::read(format!("/proc/{pid}/stat"))?.as_slice())
+            .map_err(io::Error::other)?;
         // The process name may contain arbitrary bytes.
-        let status = String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status"))?).into_owned();
+        let status =
+            String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/status"))?).into_owned();
         let inside = |field| {
             let numbers = status.lines().find_map(|line| line.strip_prefix(field));
             numbers
@@ -77,19 +77,25 @@ impl ProcessTerminals {
 }
 
 impl TerminalFd {
-    /// Inspects a descriptor, or returns `None` if it is not a pseudoterminal. Never issues ioctls on other
-    /// devices.
+    /// Inspects a descriptor, or returns `None` if it is not a pseudoterminal. Never issues ioctls
+    /// on other devices.
     pub(super) fn of(fd: &OwnedFd) -> Option<Self> {
-        let stat = fstat(fd).ok().filter(|stat| FileType::from_raw_mode(stat.st_mode).is_char_device())?;
+        let stat =
+            fstat(fd).ok().filter(|stat| FileType::from_raw_mode(stat.st_mode).is_char_device())?;
         let device = match (major(stat.st_rdev), minor(stat.st_rdev)) {
             (5, 0) => TerminalDevice::Alias,
             (5, 2) => TerminalDevice::Master,
             (SLAVE_MAJOR, _) => TerminalDevice::Slave,
             _ => return None,
         };
-        let size =
-            tcgetwinsize(fd).ok().map(|size| [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel]);
-        Some(Self { device, number: number(slave_device(fd.as_fd()).unwrap_or(stat.st_rdev)), size })
+        let size = tcgetwinsize(fd)
+            .ok()
+            .map(|size| [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel]);
+        Some(Self {
+            device,
+            number: number(slave_device(fd.as_fd()).unwrap_or(stat.st_rdev)),
+            size,
+        })
     }
 }
 

@@ -1,14 +1,14 @@
-//! Decides which terminal state to record, which uses of terminals block a migration, and what to correct
-//! after a restore. Does no I/O.
+//! Decides which terminal state to record, which uses of terminals block a migration, and what to
+//! correct after a restore. Does no I/O.
 
 use std::collections::BTreeSet;
 
+use dray_process::name::Name;
 use serde::{Deserialize, Serialize};
 
 use super::inspect::{ProcessTerminals, TerminalDevice, TerminalFd};
 use super::syscalls::TerminalIoctl;
 use super::{Terminal, TerminalSession};
-use dray_process::name::Name;
 
 /// Maximum number of external terminals that CRIU can dump. Each open `/dev/tty` counts as one (see
 /// [`super::images`]).
@@ -19,38 +19,49 @@ const DEV_TTY_FDS_MAX: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum TerminalBlocker {
-    /// No process has the controlling terminal open. CRIU finds terminals only through open descriptors.
-    #[error("has a controlling terminal that no process has open: run the container without `tty: true`")]
-    NotOpen,
-    /// The terminal controls no session and its master is outside the container, which CRIU cannot restore.
+    /// No process has the controlling terminal open. CRIU finds terminals only through open
+    /// descriptors.
     #[error(
-        "has the container's terminal open, but no session uses it as its controlling terminal: run the container without `tty: true`"
+        "has a controlling terminal that no process has open: run the container without `tty: \
+         true`"
+    )]
+    NotOpen,
+    /// The terminal controls no session and its master is outside the container, which CRIU cannot
+    /// restore.
+    #[error(
+        "has the container's terminal open, but no session uses it as its controlling terminal: \
+         run the container without `tty: true`"
     )]
     NoSession,
     /// `/dev/tty` is open, but reopening it would yield a different terminal or none.
     #[error(
-        "has /dev/tty open on a terminal that is no longer its controlling terminal: stop that process or make it close /dev/tty"
+        "has /dev/tty open on a terminal that is no longer its controlling terminal: stop that \
+         process or make it close /dev/tty"
     )]
     Former,
     /// More `/dev/tty` descriptors are open than CRIU allows.
     #[error(
-        "exceeds the container's limit of {DEV_TTY_FDS_MAX} open /dev/tty descriptors: close some shells in the container"
+        "exceeds the container's limit of {DEV_TTY_FDS_MAX} open /dev/tty descriptors: close some \
+         shells in the container"
     )]
     TooMany,
 }
 
 /// Returns the terminals that the processes have open.
 pub(super) fn terminals(processes: &[ProcessTerminals]) -> Vec<Terminal> {
-    let numbers: BTreeSet<u32> = descriptors(processes).filter_map(|(_, open)| open.number).collect();
+    let numbers: BTreeSet<u32> =
+        descriptors(processes).filter_map(|(_, open)| open.number).collect();
     numbers.into_iter().map(|number| terminal(number, processes)).collect()
 }
 
 /// Returns the uses of terminals that block a migration.
 pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> {
-    let aliases = || descriptors(processes).filter(|(_, open)| open.device == TerminalDevice::Alias);
+    let aliases =
+        || descriptors(processes).filter(|(_, open)| open.device == TerminalDevice::Alias);
     let former = aliases().find(|(of, open)| open.number.is_none() || open.number != of.terminal);
     let has_no_session = |number| {
-        holder(number, TerminalDevice::Master, processes).is_none() && session(number, processes).is_none()
+        holder(number, TerminalDevice::Master, processes).is_none()
+            && session(number, processes).is_none()
     };
     let living: BTreeSet<u32> =
         descriptors(processes).filter_map(|(_, open)| open.size.and(open.number)).collect();
@@ -63,35 +74,45 @@ pub fn blockers(processes: &[ProcessTerminals]) -> Vec<(Name, TerminalBlocker)> 
             Some((holder(number, TerminalDevice::Slave, processes)?, TerminalBlocker::NoSession))
         }))
         .chain(former.map(|(process, _)| (process, TerminalBlocker::Former)))
-        .chain(aliases().nth(DEV_TTY_FDS_MAX).map(|(process, _)| (process, TerminalBlocker::TooMany)))
+        .chain(
+            aliases().nth(DEV_TTY_FDS_MAX).map(|(process, _)| (process, TerminalBlocker::TooMany)),
+        )
         .map(|(process, blocker)| (process.name.clone(), blocker))
         .collect()
 }
 
-/// Returns the ioctls, by host PID, that bring the restored session of a terminal to the `wanted` state.
-/// Returns `None` if a process lacks the controlling terminal, which no ioctl can fix.
+/// Returns the ioctls, by host PID, that bring the restored session of a terminal to the `wanted`
+/// state. Returns `None` if a process lacks the controlling terminal, which no ioctl can fix.
 pub(super) fn corrections(
     number: u32,
     wanted: &TerminalSession,
     processes: &[ProcessTerminals],
 ) -> Option<Vec<(i32, TerminalIoctl)>> {
-    let found = session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
+    let found =
+        session(number, processes).filter(|found| found.members.is_superset(&wanted.members))?;
     let request = |process: &ProcessTerminals| {
         if process.is_leader {
-            (found.foreground != wanted.foreground).then_some(TerminalIoctl::SetForeground(wanted.foreground))
+            (found.foreground != wanted.foreground)
+                .then_some(TerminalIoctl::SetForeground(wanted.foreground))
         } else {
             (!wanted.members.contains(&process.name.pid)).then_some(TerminalIoctl::DropControlling)
         }
     };
-    Some(members(number, processes).filter_map(|process| Some((process.pid, request(process)?))).collect())
+    Some(
+        members(number, processes)
+            .filter_map(|process| Some((process.pid, request(process)?)))
+            .collect(),
+    )
 }
 
 fn terminal(number: u32, processes: &[ProcessTerminals]) -> Terminal {
-    let size = descriptors(processes).find_map(|(_, open)| open.size.filter(|_| open.number == Some(number)));
+    let size = descriptors(processes)
+        .find_map(|(_, open)| open.size.filter(|_| open.number == Some(number)));
     let session = session(number, processes);
     let opener = opener(number, processes).map(|process| process.name.pid);
     // CRIU may count the session leader among the processes that have the terminal open.
-    let leader = session.as_ref().map(|session| session.leader).filter(|leader| Some(*leader) < opener);
+    let leader =
+        session.as_ref().map(|session| session.leader).filter(|leader| Some(*leader) < opener);
     Terminal {
         number,
         size: size.unwrap_or_default(),
@@ -109,17 +130,22 @@ fn session(number: u32, processes: &[ProcessTerminals]) -> Option<TerminalSessio
     })
 }
 
-/// Returns the process in which CRIU recreates a terminal: the holder of the master, or else of the slave.
+/// Returns the process in which CRIU recreates a terminal: the holder of the master, or else of the
+/// slave.
 fn opener(number: u32, processes: &[ProcessTerminals]) -> Option<&ProcessTerminals> {
     holder(number, TerminalDevice::Master, processes)
         .or_else(|| holder(number, TerminalDevice::Slave, processes))
 }
 
-/// Returns the process with the lowest PID that has a terminal open through the given device (master, slave
-/// or `/dev/tty`).
-fn holder(number: u32, device: TerminalDevice, processes: &[ProcessTerminals]) -> Option<&ProcessTerminals> {
-    let holders =
-        descriptors(processes).filter(|(_, open)| open.device == device && open.number == Some(number));
+/// Returns the process with the lowest PID that has a terminal open through the given device
+/// (master, slave or `/dev/tty`).
+fn holder(
+    number: u32,
+    device: TerminalDevice,
+    processes: &[ProcessTerminals],
+) -> Option<&ProcessTerminals> {
+    let holders = descriptors(processes)
+        .filter(|(_, open)| open.device == device && open.number == Some(number));
     holders.map(|(process, _)| process).min_by_key(|process| process.name.pid)
 }
 
@@ -127,6 +153,8 @@ fn members(number: u32, processes: &[ProcessTerminals]) -> impl Iterator<Item = 
     processes.iter().filter(move |process| process.terminal == Some(number))
 }
 
-fn descriptors(processes: &[ProcessTerminals]) -> impl Iterator<Item = (&ProcessTerminals, &TerminalFd)> {
+fn descriptors(
+    processes: &[ProcessTerminals],
+) -> impl Iterator<Item = (&ProcessTerminals, &TerminalFd)> {
     processes.iter().flat_map(|process| process.open.iter().map(move |open| (process, open)))
 }

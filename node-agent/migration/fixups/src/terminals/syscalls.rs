@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use dray_process::inject::{InjectError, InjectionSession};
+use dray_process::sys::ptrace;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
@@ -11,8 +13,6 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
 use super::inspect::{TerminalDevice, TerminalFd};
-use dray_process::inject::{InjectError, InjectionSession};
-use dray_process::sys::ptrace;
 
 /// Path of the pseudoterminal multiplexer, which creates a new terminal on every open.
 pub(super) const PTMX_PATH: &[u8] = b"/dev/pts/ptmx\0";
@@ -20,7 +20,8 @@ pub(super) const PTMX_PATH: &[u8] = b"/dev/pts/ptmx\0";
 /// A terminal ioctl that a restored process is made to execute through ptrace (ioctl_tty(2)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TerminalIoctl {
-    /// `TIOCSCTTY`: makes the terminal the controlling terminal of the process, which is a session leader.
+    /// `TIOCSCTTY`: makes the terminal the controlling terminal of the process, which is a session
+    /// leader.
     SetControlling,
     /// `TIOCNOTTY`: detaches the process from its controlling terminal.
     DropControlling,
@@ -28,9 +29,9 @@ pub(super) enum TerminalIoctl {
     SetForeground(Option<i32>),
 }
 
-/// Makes the ptraced process create the pseudoterminals with all indices from 0 to `last`: an index can't be
-/// chosen, because the kernel always assigns the lowest free one. Returns their masters; the process keeps
-/// none open.
+/// Makes the ptraced process create the pseudoterminals with all indices from 0 to `last`: an index
+/// can't be chosen, because the kernel always assigns the lowest free one. Returns their masters;
+/// the process keeps none open.
 pub(super) fn create_terminals(
     session: &mut InjectionSession,
     last: u32,
@@ -41,8 +42,8 @@ pub(super) fn create_terminals(
     })
 }
 
-/// Opens the slave of a new terminal. Sets the window size now, because resizing a controlling terminal would
-/// send `SIGWINCH`.
+/// Opens the slave of a new terminal. Sets the window size now, because resizing a controlling
+/// terminal would send `SIGWINCH`.
 pub(super) fn open_slave(master: &OwnedFd, size: [u16; 4]) -> io::Result<OwnedFd> {
     let [ws_row, ws_col, ws_xpixel, ws_ypixel] = size;
     tcsetwinsize(master, Winsize { ws_row, ws_col, ws_xpixel, ws_ypixel })?;
@@ -50,8 +51,8 @@ pub(super) fn open_slave(master: &OwnedFd, size: [u16; 4]) -> io::Result<OwnedFd
     Ok(ioctl_tiocgptpeer(master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?)
 }
 
-/// Temporarily installs a terminal's slave descriptor in the ptraced process, and makes it execute one ioctl
-/// on it.
+/// Temporarily installs a terminal's slave descriptor in the ptraced process, and makes it execute
+/// one ioctl on it.
 pub(super) fn inject_ioctl(
     session: &mut InjectionSession,
     slave: &OwnedFd,
@@ -59,12 +60,18 @@ pub(super) fn inject_ioctl(
 ) -> Result<(), InjectError> {
     let fd = session.install_fd(slave.as_fd())?;
     match request {
-        TerminalIoctl::SetControlling => call(session, libc::SYS_ioctl, [word(fd), libc::TIOCSCTTY, 0]),
-        TerminalIoctl::DropControlling => call(session, libc::SYS_ioctl, [word(fd), libc::TIOCNOTTY, 0]),
-        TerminalIoctl::SetForeground(group) => match group.map(|group| set_foreground(session, fd, group)) {
-            Some(Ok(done)) => Ok(done),
-            Some(Err(_)) | None => set_empty_foreground(session, fd, group),
-        },
+        TerminalIoctl::SetControlling => {
+            call(session, libc::SYS_ioctl, [word(fd), libc::TIOCSCTTY, 0])
+        }
+        TerminalIoctl::DropControlling => {
+            call(session, libc::SYS_ioctl, [word(fd), libc::TIOCNOTTY, 0])
+        }
+        TerminalIoctl::SetForeground(group) => {
+            match group.map(|group| set_foreground(session, fd, group)) {
+                Some(Ok(done)) => Ok(done),
+                Some(Err(_)) | None => set_empty_foreground(session, fd, group),
+            }
+        }
     }?;
     session.close(fd)
 }
@@ -76,8 +83,8 @@ fn set_foreground(session: &mut InjectionSession, fd: i32, group: i32) -> Result
     })
 }
 
-/// Makes an empty process group the terminal's foreground group. The kernel accepts only a non-empty group,
-/// so the session leader forks a temporary child to populate it.
+/// Makes an empty process group the terminal's foreground group. The kernel accepts only a
+/// non-empty group, so the session leader forks a temporary child to populate it.
 fn set_empty_foreground(
     session: &mut InjectionSession,
     fd: i32,
@@ -93,15 +100,16 @@ fn set_empty_foreground(
     call(session, libc::SYS_wait4, [word(child), 0, word(libc::__WALL)]).and(done)
 }
 
-/// Makes the tracee fork a child that we also trace. The child never runs and sends no signal when it exits.
+/// Makes the tracee fork a child that we also trace. The child never runs and sends no signal when
+/// it exits.
 fn fork_stopped(session: &mut InjectionSession, number: Option<i32>) -> Result<i32, InjectError> {
     const ARGUMENTS_BYTES: u64 = 80;
     session.with_scratch_page(|session, page| {
         let flags = word(libc::CLONE_PTRACE | libc::CLONE_VM | libc::CLONE_FILES);
         let [list, length, number] =
             number.map_or([0; 3], |number| [page + ARGUMENTS_BYTES, 1, word(number)]);
-        // `struct clone_args` (clone3(2)) ends with `set_tid` and `set_tid_size`. The `set_tid` array follows
-        // the struct.
+        // `struct clone_args` (clone3(2)) ends with `set_tid` and `set_tid_size`. The `set_tid`
+        // array follows the struct.
         session.write(
             page,
             &[flags, 0, 0, 0, 0, 0, 0, 0, list, length, number].map(u64::to_ne_bytes).concat(),
@@ -110,14 +118,19 @@ fn fork_stopped(session: &mut InjectionSession, number: Option<i32>) -> Result<i
     })
 }
 
-fn create_terminal(session: &mut InjectionSession, path: u64, number: u32) -> Result<OwnedFd, InjectError> {
+fn create_terminal(
+    session: &mut InjectionSession,
+    path: u64,
+    number: u32,
+) -> Result<OwnedFd, InjectError> {
     let flags = word(libc::O_RDWR | libc::O_NOCTTY | libc::O_NONBLOCK);
     let fd = session.syscall(libc::SYS_open, [path, flags, 0, 0, 0, 0])?;
     let master = session.take_fd(fd)?;
     // Check the device, because the untrusted images determine what is mounted at that path.
     let is_wanted = TerminalFd::of(&master)
         .is_some_and(|open| open.device == TerminalDevice::Master && open.number == Some(number));
-    let wrong = || io::Error::other(format!("opening /dev/pts/ptmx did not create terminal {number}"));
+    let wrong =
+        || io::Error::other(format!("opening /dev/pts/ptmx did not create terminal {number}"));
     session.context("create a terminal", is_wanted.then_some(master).ok_or_else(wrong))
 }
 

@@ -53,7 +53,11 @@ pub(super) fn search(memory: &File, stack: Range<u64>) -> io::Result<Vec<SignalF
     Ok(contexts.filter_map(|(context, address)| parse(context, address, start)).collect())
 }
 
-fn parse(context: &[[u8; 8]; CONTEXT_WORDS], address: u64, stack_pointer: u64) -> Option<SignalFrame> {
+fn parse(
+    context: &[[u8; 8]; CONTEXT_WORDS],
+    address: u64,
+    stack_pointer: u64,
+) -> Option<SignalFrame> {
     let word = |index: usize| u64::from_ne_bytes(context[index]);
     if word(SEGMENTS) & 0xffff != CODE_SEGMENT
         || word(FPU_STATE).checked_sub(address)? > FPU_STATE_DISTANCE_MAX
@@ -72,6 +76,7 @@ fn parse(context: &[[u8; 8]; CONTEXT_WORDS], address: u64, stack_pointer: u64) -
         instruction_pointer: word(INSTRUCTION_POINTER),
         stack_pointer: word(STACK_POINTER),
         blocked_signals: word(OLD_MASK),
-        switches_stack: signal_stack.contains(&address) && !signal_stack.contains(&word(STACK_POINTER)),
+        switches_stack: signal_stack.contains(&address)
+            && !signal_stack.contains(&word(STACK_POINTER)),
     })
 }

@@ -1,9 +1,9 @@
 //! Detects the CPU features of this node that applications may depend on.
 //!
-//! An application selects its instruction set once, at startup, so a migration target must support every
-//! instruction that the source does. The scheduler compares the two nodes, since it knows both. CRIU's own
-//! CPU check is disabled because it also rejects harmless differences, such as flags that only the kernel
-//! uses.
+//! An application selects its instruction set once, at startup, so a migration target must support
+//! every instruction that the source does. The scheduler compares the two nodes, since it knows
+//! both. CRIU's own CPU check is disabled because it also rejects harmless differences, such as
+//! flags that only the kernel uses.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -27,8 +27,8 @@ fn flags(cpuinfo: &str) -> BTreeSet<String> {
     sets.fold(first, |all, set| all.intersection(&set).cloned().collect())
 }
 
-/// Returns the XSAVE area size for the registers that the kernel has enabled (Intel SDM volume 1, 13.2: CPUID
-/// leaf 0xD, EBX).
+/// Returns the XSAVE area size for the registers that the kernel has enabled (Intel SDM volume 1,
+/// 13.2: CPUID leaf 0xD, EBX).
 fn xsave_bytes() -> u32 {
     let highest = core::arch::x86_64::__cpuid(0).eax;
     if highest < 0xd { 0 } else { core::arch::x86_64::__cpuid_count(0xd, 0).ebx }
@@ -40,7 +40,8 @@ mod tests {
 
     #[test]
     fn flags_are_intersected_across_cpus() {
-        let text = "processor\t: 0\nflags\t\t: fpu sse2 avx\n\nprocessor\t: 1\nflags\t\t: fpu sse2\n";
+        let text =
+            "processor\t: 0\nflags\t\t: fpu sse2 avx\n\nprocessor\t: 1\nflags\t\t: fpu sse2\n";
         assert_eq!(flags(text), ["fpu", "sse2"].map(str::to_owned).into());
         assert_eq!(flags("Features\t: fp asimd\n"), ["asimd", "fp"].map(str::to_owned).into());
     }

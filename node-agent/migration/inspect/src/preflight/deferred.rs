@@ -1,8 +1,9 @@
 //! Handles listeners with `TCP_DEFER_ACCEPT` (tcp(7)) and their idle clients.
 //!
-//! A client that has sent nothing yet considers itself connected, but the kernel keeps the handshake open
-//! until data arrives, and CRIU can't checkpoint a handshake. Once the listener's deferral period expires,
-//! the kernel completes the handshake itself. A migration waits for that while the task keeps running.
+//! A client that has sent nothing yet considers itself connected, but the kernel keeps the
+//! handshake open until data arrives, and CRIU can't checkpoint a handshake. Once the listener's
+//! deferral period expires, the kernel completes the handshake itself. A migration waits for that
+//! while the task keeps running.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,16 +11,16 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
+use dray_process::sys;
 use rustix::net::{getsockname, sockopt::socket_acceptconn};
 
 use super::diag;
-use dray_process::sys;
 
-/// Longest `TCP_DEFER_ACCEPT` period that a migration waits out. The kernel rounds Apache's 30 seconds up to
-/// this value.
+/// Longest `TCP_DEFER_ACCEPT` period that a migration waits out. The kernel rounds Apache's 30
+/// seconds up to this value.
 pub(super) const DEFER_SECONDS_MAX: u32 = 31;
-/// How long a migration waits for all deferred handshakes to complete. Kernel timers can fire late by up to
-/// an eighth of their period.
+/// How long a migration waits for all deferred handshakes to complete. Kernel timers can fire late
+/// by up to an eighth of their period.
 pub const DEFERRED_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(36);
 
 /// A listening socket with `TCP_DEFER_ACCEPT` set.

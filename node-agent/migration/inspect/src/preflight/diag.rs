@@ -1,18 +1,17 @@
 //! Queries the kernel's socket tables (sock_diag(7)) in a container's network namespace.
 //!
-//! A socket's file descriptor reveals neither the peer socket nor the number of connections in the accept
-//! queue.
+//! A socket's file descriptor reveals neither the peer socket nor the number of connections in the
+//! accept queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::{fmt, fs, io};
 
-use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
-use serde::{Deserialize, Serialize};
-
 use dray_fixups::sockets::is_within_task;
 use dray_process::netlink::{self, HEADER_BYTES};
+use rustix::net::{RecvFlags, netlink::SOCK_DIAG, recv};
+use serde::{Deserialize, Serialize};
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const REQUEST_DUMP: u16 = 0x301;
@@ -30,8 +29,8 @@ const SHUT_BOTH: u8 = 3;
 const SHOW_NAME_PEER_AND_QUEUES: u32 = 1 | 4 | 8 | 16;
 /// Size of `struct inet_diag_msg` (linux/inet_diag.h).
 const INET_MESSAGE_BYTES: usize = 72;
-/// Offset of `idiag_rqueue` in `struct inet_diag_msg`: the number of unread bytes or, for a listener, of
-/// unaccepted connections.
+/// Offset of `idiag_rqueue` in `struct inet_diag_msg`: the number of unread bytes or, for a
+/// listener, of unaccepted connections.
 const RECV_QUEUE_OFFSET: usize = 56;
 const FAMILIES: [i32; 2] = [libc::AF_INET, libc::AF_INET6];
 /// TCP states from `enum tcp_state`. The `u32` constants below are bit masks of these states.
@@ -44,8 +43,8 @@ const FIN_UNACKED: u32 = 1 << 4 | 1 << 9 | 1 << 11;
 const RECEIVING: u32 = 1 << ESTABLISHED | 1 << 4 | 1 << 5;
 /// Offset of `idiag_inode` in `struct inet_diag_msg`. The inode is 0 if no process owns the socket.
 const INODE_OFFSET: usize = 68;
-/// The sock_diag(7) attribute type that holds `struct tcp_info`. The next constant is the offset of its
-/// `tcpi_notsent_bytes` field.
+/// The sock_diag(7) attribute type that holds `struct tcp_info`. The next constant is the offset of
+/// its `tcpi_notsent_bytes` field.
 const INET_INFO: u16 = 2;
 const NOT_SENT_OFFSET: usize = 144;
 /// The attribute of a socket that has an upper layer protocol, such as kTLS.
@@ -68,25 +67,27 @@ pub(crate) struct UnixSocket {
     pub(super) unread: u32,
 }
 
-/// In-flight socket state that CRIU can't checkpoint, mainly connections that no process owns yet. This state
-/// is short-lived unless the application stops accepting connections.
+/// In-flight socket state that CRIU can't checkpoint, mainly connections that no process owns yet.
+/// This state is short-lived unless the application stops accepting connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingSockets {
     /// TCP listeners with established connections in their accept queue.
     pub waiting: Vec<AcceptQueue>,
-    /// Number of half-open TCP connections, for which only the SYN has arrived. Stale ones aren't counted,
-    /// because their clients are gone.
+    /// Number of half-open TCP connections, for which only the SYN has arrived. Stale ones aren't
+    /// counted, because their clients are gone.
     pub half_open: u32,
     /// Bytes of unread UDP datagrams, which CRIU drops.
     pub unread: u32,
-    /// Inodes of TCP sockets whose peer in the same task was closed with data still to deliver. CRIU doesn't
-    /// see the closed socket, so that data would be lost.
+    /// Inodes of TCP sockets whose peer in the same task was closed with data still to deliver.
+    /// CRIU doesn't see the closed socket, so that data would be lost.
     pub closed_peer_inodes: BTreeSet<u64>,
     /// Number of TCP connections that the task has closed but that still have unsent data.
     pub unsent: usize,
-    /// Number of unaccepted Unix socket connections. CRIU would either recreate them as root or fail.
+    /// Number of unaccepted Unix socket connections. CRIU would either recreate them as root or
+    /// fail.
     pub unix_waiting: usize,
-    /// Number of named Unix sockets with unread datagrams. CRIU would mix up the senders of those datagrams.
+    /// Number of named Unix sockets with unread datagrams. CRIU would mix up the senders of those
+    /// datagrams.
     pub unix_unread: usize,
 }
 
@@ -101,8 +102,8 @@ pub struct AcceptQueue {
 }
 
 impl PendingSockets {
-    /// Returns whether the sockets have no in-flight state that prevents a CRIU dump. Ignores unread UDP
-    /// datagrams (`unread`) and closed connections with unsent data (`unsent`).
+    /// Returns whether the sockets have no in-flight state that prevents a CRIU dump. Ignores
+    /// unread UDP datagrams (`unread`) and closed connections with unsent data (`unsent`).
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
@@ -127,14 +128,16 @@ impl fmt::Display for PendingSockets {
             (self.half_open as usize, "TCP handshakes in progress"),
             (self.unread as usize, "bytes of unread UDP datagrams"),
         ];
-        let others =
-            others.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+        let others = others
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .map(|(count, what)| format!("{count} {what}"));
         f.write_str(&waiting.chain(others).collect::<Vec<_>>().join("; "))
     }
 }
 
-/// Returns the half-open and unaccepted connections and the unread datagrams in the network namespace of
-/// `pid`. If the UDP query fails, no unread datagrams are reported.
+/// Returns the half-open and unaccepted connections and the unread datagrams in the network
+/// namespace of `pid`. If the UDP query fails, no unread datagrams are reported.
 ///
 /// # Errors
 /// Fails if the network namespace can't be entered or the sock_diag(7) query fails.
@@ -145,9 +148,11 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     let requests = [&[unix_request()][..], &handshakes, &of(libc::IPPROTO_UDP, u32::MAX)].concat();
     let mut responses = query(pid, requests)?.into_iter();
     add_unix(&responses.next().transpose()?.unwrap_or_default(), &mut found);
-    let messages = responses.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
+    let messages =
+        responses.by_ref().take(FAMILIES.len()).collect::<io::Result<Vec<_>>>()?.concat();
     let whole = messages.into_iter().filter(|message| message.len() >= INET_MESSAGE_BYTES);
-    let (ending, beginning): (Bodies, Bodies) = whole.partition(|message| 1 << message[1] & FIN_UNACKED != 0);
+    let (ending, beginning): (Bodies, Bodies) =
+        whole.partition(|message| 1 << message[1] & FIN_UNACKED != 0);
     for message in beginning.iter() {
         add_inet(message, &mut found);
     }
@@ -158,8 +163,8 @@ pub fn pending_sockets(pid: i32) -> io::Result<PendingSockets> {
     Ok(found)
 }
 
-/// Returns the addresses that the network namespace of `pid` has TCP connections with, or `None` if it has a
-/// UDP socket, which may talk to any.
+/// Returns the addresses that the network namespace of `pid` has TCP connections with, or `None` if
+/// it has a UDP socket, which may talk to any.
 pub fn peer_addresses(pid: i32) -> io::Result<Option<BTreeSet<IpAddr>>> {
     // Not every kernel has sock_diag for UDP, or IPv6.
     let counters = |name| fs::read_to_string(format!("/proc/{pid}/net/{name}"));
@@ -170,7 +175,9 @@ pub fn peer_addresses(pid: i32) -> io::Result<Option<BTreeSet<IpAddr>>> {
     }
 
     let connections = tcp_sockets(pid, !(1 << LISTEN))?;
-    Ok(Some(connections.iter().map(|message| address(message, REMOTE).ip().to_canonical()).collect()))
+    Ok(Some(
+        connections.iter().map(|message| address(message, REMOTE).ip().to_canonical()).collect(),
+    ))
 }
 
 /// Returns the local port and remote address of each established but unaccepted TCP connection.
@@ -179,29 +186,32 @@ pub(super) fn not_accepted(pid: i32) -> io::Result<BTreeSet<(u16, SocketAddr)>> 
     let waiting = tcp_sockets(pid, 1 << ESTABLISHED)?
         .into_iter()
         .filter(|message| read_u32(message, INODE_OFFSET) == 0);
-    Ok(waiting.map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE))).collect())
+    Ok(waiting
+        .map(|message| (address(&message, LOCAL).port(), address(&message, REMOTE)))
+        .collect())
 }
 
 /// Returns the inodes of the TCP sockets that listen or have an upper layer protocol.
 pub(super) fn listeners_and_ulp_sockets(pid: i32) -> io::Result<BTreeSet<u64>> {
     const TIME_WAIT: u32 = 1 << 6;
-    let has_ulp =
-        |message: &[u8]| attributes(&message[INET_MESSAGE_BYTES..]).any(|(kind, _)| kind == INET_ULP_INFO);
+    let has_ulp = |message: &[u8]| {
+        attributes(&message[INET_MESSAGE_BYTES..]).any(|(kind, _)| kind == INET_ULP_INFO)
+    };
 
     let sockets = tcp_sockets(pid, !TIME_WAIT)?;
     let wanted = sockets.iter().filter(|message| message[1] == LISTEN || has_ulp(message));
     Ok(wanted.map(|message| read_u32(message, INODE_OFFSET).into()).collect())
 }
 
-/// Returns the local ports that have a half-open TCP connection. Ignores handshakes with two or more
-/// retransmissions, whose client is presumed gone.
+/// Returns the local ports that have a half-open TCP connection. Ignores handshakes with two or
+/// more retransmissions, whose client is presumed gone.
 pub(super) fn half_open_ports(pid: i32) -> io::Result<BTreeSet<u16>> {
     let open = tcp_sockets(pid, HALF_OPEN)?.into_iter().filter(|message| message[3] < 2);
     Ok(open.map(|message| address(&message, LOCAL).port()).collect())
 }
 
-/// Returns whether a TCP socket that its process has closed still has unsent data. Returns false after three
-/// retransmissions, when the peer is presumed gone.
+/// Returns whether a TCP socket that its process has closed still has unsent data. Returns false
+/// after three retransmissions, when the peer is presumed gone.
 fn is_closed_with_unsent_data(message: &[u8]) -> bool {
     let mut attributes = attributes(&message[INET_MESSAGE_BYTES..]);
     read_u32(message, INODE_OFFSET) == 0
@@ -209,8 +219,8 @@ fn is_closed_with_unsent_data(message: &[u8]) -> bool {
         && attributes.any(|(kind, info)| kind == INET_INFO && read_u32(info, NOT_SENT_OFFSET) > 0)
 }
 
-/// Returns the inodes of the TCP sockets that still expect data from a peer in the same task that its process
-/// has closed. `ending` lists the closing sockets.
+/// Returns the inodes of the TCP sockets that still expect data from a peer in the same task that
+/// its process has closed. `ending` lists the closing sockets.
 fn sockets_with_closed_peer(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u64>> {
     // Either end may be an IPv6 socket with an IPv4-mapped address.
     let ends = |message: &[u8], order: [EndpointOffsets; 2]| {
@@ -224,24 +234,33 @@ fn sockets_with_closed_peer(pid: i32, ending: &Bodies) -> io::Result<BTreeSet<u6
         .collect();
     let receiving = if closed.is_empty() { Vec::new() } else { tcp_sockets(pid, RECEIVING)? };
     let peers = receiving.iter().filter(|message| closed.contains(&ends(message, [REMOTE, LOCAL])));
-    Ok(peers.map(|message| read_u32(message, INODE_OFFSET).into()).filter(|inode| *inode != 0).collect())
+    Ok(peers
+        .map(|message| read_u32(message, INODE_OFFSET).into())
+        .filter(|inode| *inode != 0)
+        .collect())
 }
 
 fn tcp_sockets(pid: i32, states: u32) -> io::Result<Bodies> {
     let requests = FAMILIES.map(|family| inet_request(family, libc::IPPROTO_TCP, states));
     let responses = query(pid, requests.into())?.into_iter().collect::<io::Result<Vec<_>>>()?;
-    Ok(responses.into_iter().flatten().filter(|message| message.len() >= INET_MESSAGE_BYTES).collect())
+    Ok(responses
+        .into_iter()
+        .flatten()
+        .filter(|message| message.len() >= INET_MESSAGE_BYTES)
+        .collect())
 }
 
 /// Returns the Unix sockets in the network namespace of `pid`, keyed by inode.
 pub(crate) fn unix_sockets(pid: i32) -> io::Result<BTreeMap<u64, UnixSocket>> {
-    let responses = query(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
+    let responses =
+        query(pid, vec![unix_request()])?.into_iter().collect::<io::Result<Vec<_>>>()?;
     Ok(responses.concat().iter().filter_map(|message| unix_socket(message)).collect())
 }
 
 fn unix_request() -> Vec<u8> {
     // The first word holds the address family in its lowest byte.
-    let words = [libc::AF_UNIX.cast_unsigned(), u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
+    let words =
+        [libc::AF_UNIX.cast_unsigned(), u32::MAX, 0, SHOW_NAME_PEER_AND_QUEUES, u32::MAX, u32::MAX];
     words.map(u32::to_le_bytes).concat()
 }
 
@@ -254,7 +273,8 @@ fn inet_request(family: i32, protocol: i32, states: u32) -> Vec<u8> {
 /// The bodies of the netlink messages that make up one sock_diag(7) response.
 type Bodies = Vec<Vec<u8>>;
 
-/// Sends sock_diag(7) requests in the network namespace of `pid` and returns one response per request.
+/// Sends sock_diag(7) requests in the network namespace of `pid` and returns one response per
+/// request.
 fn query(pid: i32, requests: Vec<Vec<u8>>) -> io::Result<Vec<io::Result<Bodies>>> {
     let socket = netlink::open(netlink::namespace_of(pid)?, SOCK_DIAG)?;
     let round_trip = |request: Vec<u8>| {
@@ -272,7 +292,9 @@ fn read_response(socket: &OwnedFd) -> io::Result<Bodies> {
         for (kind, body) in split_all(&buffer[..read], HEADER_BYTES, 4) {
             match kind {
                 NLMSG_DONE => return Ok(bodies),
-                NLMSG_ERROR => return Err(io::Error::from_raw_os_error(-read_u32(body, 0).cast_signed())),
+                NLMSG_ERROR => {
+                    return Err(io::Error::from_raw_os_error(-read_u32(body, 0).cast_signed()));
+                }
                 _response => bodies.push(body.to_vec()),
             }
         }
@@ -285,13 +307,15 @@ fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 
 /// Yields the type and body of each netlink message or attribute in `bytes`. See [`split`].
 fn split_all(bytes: &[u8], head: usize, width: usize) -> impl Iterator<Item = (u16, &[u8])> {
-    let parts =
-        std::iter::successors(split(bytes, head, width), move |(_, _, rest)| split(rest, head, width));
+    let parts = std::iter::successors(split(bytes, head, width), move |(_, _, rest)| {
+        split(rest, head, width)
+    });
     parts.map(|(kind, body, _)| (kind, body))
 }
 
-/// Splits one netlink message or attribute off the front of `bytes` and returns its type, its body and the
-/// remainder. The header starts with the total length (`width` bytes), followed by the type (two bytes).
+/// Splits one netlink message or attribute off the front of `bytes` and returns its type, its body
+/// and the remainder. The header starts with the total length (`width` bytes), followed by the type
+/// (two bytes).
 fn split(bytes: &[u8], head: usize, width: usize) -> Option<(u16, &[u8], &[u8])> {
     let length = match width {
         2 => usize::from(read_u16(bytes, 0)?),
@@ -320,7 +344,8 @@ fn unix_socket(message: &[u8]) -> Option<(u64, UnixSocket)> {
             UNIX_PEER => socket.peer = Some(read_u32(body, 0).into()),
             UNIX_NAME => socket.name = Some(unix_name(body)),
             UNIX_WAITING => {
-                socket.waiting = (0..body.len()).step_by(4).map(|at| read_u32(body, at).into()).collect();
+                socket.waiting =
+                    (0..body.len()).step_by(4).map(|at| read_u32(body, at).into()).collect();
             }
             UNIX_QUEUES => (socket.unread, socket.backlog) = (read_u32(body, 0), read_u32(body, 4)),
             UNIX_SHUTDOWN => closed = body.first() == Some(&SHUT_BOTH),
@@ -345,14 +370,18 @@ fn unix_name(bytes: &[u8]) -> String {
 
 fn add_unix(messages: &Bodies, found: &mut PendingSockets) {
     let mut named = Vec::new();
-    for (message, (_, socket)) in messages.iter().filter_map(|message| Some((message, unix_socket(message)?)))
+    for (message, (_, socket)) in
+        messages.iter().filter_map(|message| Some((message, unix_socket(message)?)))
     {
         found.unix_waiting += socket.waiting.len();
-        named.extend((i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some()).then_some(socket));
+        named.extend(
+            (i32::from(message[1]) == libc::SOCK_DGRAM && socket.name.is_some()).then_some(socket),
+        );
     }
     // Unnamed senders can't be mixed up.
     if named.len() > 1 {
-        found.unix_unread = named.iter().filter(|socket| socket.peer.is_none() && socket.unread > 0).count();
+        found.unix_unread =
+            named.iter().filter(|socket| socket.peer.is_none() && socket.unread > 0).count();
     }
 }
 
@@ -391,9 +420,10 @@ fn address(message: &[u8], (port, ip): EndpointOffsets) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::net::{TcpListener, TcpStream, UdpSocket};
     use std::os::unix::net::UnixStream;
+
+    use super::*;
 
     fn own() -> i32 {
         std::process::id().cast_signed()
@@ -422,7 +452,10 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let client = TcpStream::connect(address).unwrap();
         let from = (address.port(), client.local_addr().unwrap());
-        assert_eq!(waiting(), Some(AcceptQueue { address, connections: 1, inode: inode(&listener) }));
+        assert_eq!(
+            waiting(),
+            Some(AcceptQueue { address, connections: 1, inode: inode(&listener) })
+        );
         assert!(not_accepted(own()).unwrap().contains(&from));
         let _accepted = listener.accept().unwrap();
         assert_eq!(waiting(), None);

@@ -1,27 +1,31 @@
-//! Finds what would block a container's migration, from the information collected about its processes. Does
-//! no I/O.
+//! Finds what would block a container's migration, from the information collected about its
+//! processes. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::diag::UnixSocket;
-use super::facts::{ContainerFacts, Descriptor, Device, Mapping, Mount, ProcessFacts, SocketFacts, Storage};
-use super::freeze_time::ObjectCounts;
-use super::report::{Blocker, ProcessCondition, UnsupportedObject};
 use dray_fixups::locks;
 use dray_memory::dirty::PRECOPIED_FILE_BYTES_MIN;
 
+use super::diag::UnixSocket;
+use super::facts::{
+    ContainerFacts, Descriptor, Device, Mapping, Mount, ProcessFacts, SocketFacts, Storage,
+};
+use super::freeze_time::ObjectCounts;
+use super::report::{Blocker, ProcessCondition, UnsupportedObject};
+
 mod conditions;
 
-/// Maximum size of a deleted file that can't be pre-copied, so that CRIU must copy it during the freeze.
+/// Maximum size of a deleted file that can't be pre-copied, so that CRIU must copy it during the
+/// freeze.
 const GHOST_FILE_BYTES_MAX: u64 = 256 << 20;
 /// Highest pseudoterminal index that CRIU supports.
 const TERMINAL_NUMBER_MAX: u64 = 1000;
 /// The pathname that `/proc` shows for all memfd_secret(2) memory.
 const SECRET_MEMORY: &str = "/secretmem (deleted)";
 
-/// Returns everything that would block a container's migration. `provided` lists the mount points that a
-/// restore will provide.
+/// Returns everything that would block a container's migration. `provided` lists the mount points
+/// that a restore will provide.
 pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec<Blocker> {
     let mut blockers = mounts(&facts.mounts, provided);
     if let Some(root) = &facts.unsupported_root {
@@ -37,7 +41,9 @@ pub(super) fn find_blockers(facts: &ContainerFacts, provided: &[PathBuf]) -> Vec
         blockers.extend(one.descriptors.iter().filter_map(|fd| descriptor(one, fd, &inside)));
         blockers.extend(one.mappings.iter().filter_map(|mapping| mapped(one, mapping)));
     }
-    blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| outside_peer(of, fd, facts, &open)));
+    blockers.extend(
+        sockets(&facts.processes).filter_map(|(of, fd)| outside_peer(of, fd, facts, &open)),
+    );
     blockers.extend(sockets(&facts.processes).filter_map(|(of, fd)| not_accepted(of, fd, facts)));
     blockers.extend(locked(facts, &members));
     blockers.extend(facts.over_limit.clone());
@@ -51,7 +57,8 @@ pub(super) fn count_objects(facts: &ContainerFacts) -> ObjectCounts {
     let descriptors = || all().flat_map(|process| &process.descriptors);
     let sockets: BTreeSet<_> =
         descriptors().filter(|fd| fd.link.starts_with("socket:")).map(|fd| fd.file).collect();
-    let (sessions, pids): (BTreeSet<_>, BTreeSet<_>) = all().map(|one| (one.session, one.name.pid)).unzip();
+    let (sessions, pids): (BTreeSet<_>, BTreeSet<_>) =
+        all().map(|one| (one.session, one.name.pid)).unzip();
     ObjectCounts {
         processes: facts.processes.len() as u64,
         threads: all().map(|process| process.threads).sum(),
@@ -65,17 +72,20 @@ pub(super) fn count_objects(facts: &ContainerFacts) -> ObjectCounts {
 }
 
 /// File system types that CRIU remounts by itself.
-const CRIU_FILESYSTEMS: [&str; 7] = ["proc", "sysfs", "devpts", "mqueue", "tmpfs", "cgroup", "cgroup2"];
+const CRIU_FILESYSTEMS: [&str; 7] =
+    ["proc", "sysfs", "devpts", "mqueue", "tmpfs", "cgroup", "cgroup2"];
 
 fn mounts(mounted: &[Mount], provided: &[PathBuf]) -> Vec<Blocker> {
-    let is_provided = |mount: &&Mount| mount.point == Path::new("/") || provided.contains(&mount.point);
+    let is_provided =
+        |mount: &&Mount| mount.point == Path::new("/") || provided.contains(&mount.point);
     // CRIU can recreate all other mounts of a file system from the one that is provided.
     let devices: BTreeSet<&str> =
         mounted.iter().filter(is_provided).map(|mount| mount.device.as_str()).collect();
     let foreign = |mount: &&Mount| {
         !devices.contains(mount.device.as_str()) && !CRIU_FILESYSTEMS.contains(&mount.kind.as_str())
     };
-    let blocker = |mount: &Mount| Blocker::Mount { path: mount.point.clone(), kind: mount.kind.clone() };
+    let blocker =
+        |mount: &Mount| Blocker::Mount { path: mount.point.clone(), kind: mount.kind.clone() };
     mounted.iter().filter(foreign).map(blocker).collect()
 }
 
@@ -110,7 +120,11 @@ fn descriptor(process: &ProcessFacts, fd: &Descriptor, inside: &BTreeSet<u64>) -
         return None;
     }
     if !inside.contains(&fd.mount) {
-        return Some(Blocker::OutsideFile { process: name(), fd: fd.fd, path: PathBuf::from(&fd.link) });
+        return Some(Blocker::OutsideFile {
+            process: name(),
+            fd: fd.fd,
+            path: PathBuf::from(&fd.link),
+        });
     }
     if fd.is_replaced {
         return Some(Blocker::Replaced {
@@ -184,8 +198,8 @@ fn is_supported_socket(family: i32, kind: i32, protocol: i32) -> bool {
     }
 }
 
-/// Returns whether CRIU can reopen a device: true for memory devices, terminals and TUN/TAP (see the kernel's
-/// devices.txt).
+/// Returns whether CRIU can reopen a device: true for memory devices, terminals and TUN/TAP (see
+/// the kernel's devices.txt).
 fn is_supported_device(device: Device) -> bool {
     let Device { block, major, minor } = device;
     let terminal = match major {
@@ -285,12 +299,14 @@ fn mapped(process: &ProcessFacts, mapping: &Mapping) -> Option<Blocker> {
 
 /// Returns all socket descriptors, each with its process.
 fn sockets(processes: &[ProcessFacts]) -> impl Iterator<Item = (&ProcessFacts, &Descriptor)> {
-    let all = processes.iter().flat_map(|process| process.descriptors.iter().map(move |fd| (process, fd)));
+    let all = processes
+        .iter()
+        .flat_map(|process| process.descriptors.iter().map(move |fd| (process, fd)));
     all.filter(|(_, fd)| fd.socket.is_some())
 }
 
-/// Returns a migration blocker if the peer of a Unix socket is outside the container. `open` holds the inodes
-/// of all sockets that the container's processes have open.
+/// Returns a migration blocker if the peer of a Unix socket is outside the container. `open` holds
+/// the inodes of all sockets that the container's processes have open.
 fn outside_peer(
     process: &ProcessFacts,
     fd: &Descriptor,
@@ -300,8 +316,9 @@ fn outside_peer(
     let socket = facts.unix.get(&fd.file.1)?;
     let peer = socket.peer.filter(|peer| !open.contains(peer))?;
     // Peer 0 means not accepted yet. If the listener is in the container, both ends are inside.
-    let is_listener =
-        |(inode, other): (&u64, &UnixSocket)| open.contains(inode) && other.waiting.contains(&fd.file.1);
+    let is_listener = |(inode, other): (&u64, &UnixSocket)| {
+        open.contains(inode) && other.waiting.contains(&fd.file.1)
+    };
     if peer == 0 && facts.unix.iter().any(is_listener) {
         return None;
     }
@@ -309,26 +326,33 @@ fn outside_peer(
     Some(Blocker::OutsidePeer { process: process.name.clone(), fd: fd.fd, address })
 }
 
-fn not_accepted(process: &ProcessFacts, fd: &Descriptor, facts: &ContainerFacts) -> Option<Blocker> {
+fn not_accepted(
+    process: &ProcessFacts,
+    fd: &Descriptor,
+    facts: &ContainerFacts,
+) -> Option<Blocker> {
     let waiting = facts.waiting.iter().find(|waiting| waiting.inode == fd.file.1)?;
     let address = waiting.address;
     let connections = waiting.connections;
     Some(Blocker::NotAccepted { process: process.name.clone(), address, connections })
 }
 
-/// Returns a migration blocker for each file that is open in the container and locked by a process outside
-/// it.
+/// Returns a migration blocker for each file that is open in the container and locked by a process
+/// outside it.
 ///
-/// A lock can belong to the container even if the kernel reports another PID as its holder: a flock(2) lock
-/// belongs to the open file description, which children keep after the locking process exits.
+/// A lock can belong to the container even if the kernel reports another PID as its holder: a
+/// flock(2) lock belongs to the open file description, which children keep after the locking
+/// process exits.
 fn locked(facts: &ContainerFacts, members: &BTreeSet<i32>) -> Vec<Blocker> {
     let fds = facts.processes.iter().flat_map(|process| &process.descriptors);
     let own: BTreeSet<&locks::LockEntry> = fds.flat_map(|fd| &fd.locks).collect();
-    let is_foreign =
-        |lock: &&locks::LockEntry| lock.holder > 0 && !members.contains(&lock.holder) && !own.contains(lock);
+    let is_foreign = |lock: &&locks::LockEntry| {
+        lock.holder > 0 && !members.contains(&lock.holder) && !own.contains(lock)
+    };
     let foreign = facts.locks.iter().filter(is_foreign);
     let opener = |file| {
-        let all = facts.processes.iter().flat_map(|one| one.descriptors.iter().map(move |fd| (one, fd)));
+        let all =
+            facts.processes.iter().flat_map(|one| one.descriptors.iter().map(move |fd| (one, fd)));
         all.clone().find(|(_, fd)| fd.file == file)
     };
     let blocker = |(process, fd): (&ProcessFacts, &Descriptor), by| Blocker::Locked {

@@ -1,24 +1,24 @@
-//! Collects from `/proc` what the migration preflight checks need to know about a container's processes. A
-//! separate module evaluates it.
+//! Collects from `/proc` what the migration preflight checks need to know about a container's
+//! processes. A separate module evaluates it.
 
-use crate::proc::{Fields, ProcDir};
-use dray_linux::mountinfo::{self, MountEntry};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+pub(super) use budget::MemoryBudget;
+use descriptor::descriptors;
+pub(super) use descriptor::{Descriptor, SocketAccess, SocketFacts};
+use dray_fixups::locks;
+use dray_linux::mountinfo::{self, MountEntry};
+pub(super) use memory::{ChargedMemory, MemoryCgroup, MemoryUsage};
 use rustix::fs::{major, minor, statfs};
 
 use super::diag::{AcceptQueue, UnixSocket};
 use super::report::{Blocker, Name};
 use super::target::kibibytes;
-pub(super) use budget::MemoryBudget;
-use descriptor::descriptors;
-pub(super) use descriptor::{Descriptor, SocketAccess, SocketFacts};
-use dray_fixups::locks;
-pub(super) use memory::{ChargedMemory, MemoryCgroup, MemoryUsage};
+use crate::proc::{Fields, ProcDir};
 
 mod budget;
 mod descriptor;
@@ -28,7 +28,8 @@ mod memory;
 pub(super) const QUEUED_SIGNALS_MAX: u64 = 10_000;
 /// Namespace types that all processes of a container must share.
 const SHARED_NAMESPACES: [&str; 7] = ["user", "net", "pid", "ipc", "uts", "cgroup", "time"];
-/// Namespace types for which a process can have a separate namespace for its children (`*_for_children`).
+/// Namespace types for which a process can have a separate namespace for its children
+/// (`*_for_children`).
 const CHILD_NAMESPACES: [&str; 2] = ["pid", "time"];
 /// Offset of `EI_CLASS` in an ELF header, and its value for 32-bit binaries (elf(5)).
 const ELF_CLASS: (usize, u8) = (4, 1);
@@ -69,12 +70,13 @@ pub(super) struct ProcessFacts {
     pub(super) pid: i32,
     pub(super) name: Name,
     pub(super) parent: i32,
-    /// Session ID in the container's PID namespace, or 0 if the session was created outside the container.
+    /// Session ID in the container's PID namespace, or 0 if the session was created outside the
+    /// container.
     pub(super) session: i32,
     /// Host PID of the process that traces this one, or 0 if there is none.
     pub(super) tracer: i32,
-    /// Whether the process has pending real-time signals while its user has too many signals queued to
-    /// migrate. The kernel counts queued signals only per user, not per process.
+    /// Whether the process has pending real-time signals while its user has too many signals queued
+    /// to migrate. The kernel counts queued signals only per user, not per process.
     pub(super) has_many_signals: bool,
     /// The soft `RLIMIT_NOFILE`.
     pub(super) open_files_max: Option<u64>,
@@ -143,8 +145,8 @@ pub(super) struct Mount {
     pub(super) device: String,
 }
 
-/// Collects what the migration preflight checks need to know about one process, except for its memory usage,
-/// which is slow to read (see [`memory()`]).
+/// Collects what the migration preflight checks need to know about one process, except for its
+/// memory usage, which is slow to read (see [`memory()`]).
 pub(super) fn process(
     pid: i32,
     sockets: SocketAccess<'_>,
@@ -200,8 +202,9 @@ fn process_of(thread: i32) -> i32 {
 
 fn has_many_signals(pid: i32, status: &Fields<'_>) -> bool {
     let queued = status.get("SigQ").split('/').next().and_then(|count| count.parse::<u64>().ok());
-    let threads =
-        || procfs::process::Process::new(pid).and_then(|process| process.tasks()).into_iter().flatten();
+    let threads = || {
+        procfs::process::Process::new(pid).and_then(|process| process.tasks()).into_iter().flatten()
+    };
     // Only real-time signals (32 and up) can be queued more than once.
     queued.is_some_and(|queued| queued > QUEUED_SIGNALS_MAX)
         && threads()
@@ -228,7 +231,8 @@ fn namespaces(base: &Path) -> io::Result<BTreeMap<String, u64>> {
     for kind in SHARED_NAMESPACES.into_iter().chain(of_children.iter().map(String::as_str)) {
         match fs::metadata(base.join("ns").join(kind)) {
             Ok(meta) => found.insert(kind.to_owned(), meta.ino()),
-            // The kernel lacks this namespace type, or the init of the children's namespace has exited.
+            // The kernel lacks this namespace type, or the init of the children's namespace has
+            // exited.
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => continue,
             Err(cause) => return Err(cause),
         };
@@ -241,7 +245,9 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
     for line in maps.lines() {
-        let Some((range, link)) = mapped(line).filter(|(_, link)| seen.insert(*link)) else { continue };
+        let Some((range, link)) = mapped(line).filter(|(_, link)| seen.insert(*link)) else {
+            continue;
+        };
         let path = base.join("map_files").join(range);
         let meta = fs::metadata(&path).ok();
         budget.spend(size_of::<Mapping>() + link.len())?;
@@ -256,7 +262,8 @@ fn mappings(maps: &str, base: &Path, budget: &mut MemoryBudget) -> io::Result<Ve
     Ok(found)
 }
 
-/// Returns the address range and pathname from a `maps` line, if the mapping could block a migration.
+/// Returns the address range and pathname from a `maps` line, if the mapping could block a
+/// migration.
 fn mapped(line: &str) -> Option<(&str, &str)> {
     let range = line.split(' ').next()?;
     let link = line.splitn(6, ' ').nth(5)?.trim_start();
@@ -291,7 +298,8 @@ pub(super) fn mounts(pid: i32) -> io::Result<Vec<Mount>> {
     Ok(mountinfo::mounts(&table).map(mount).collect())
 }
 
-/// Counts the multicast groups in a process's network namespace: about one line each (proc_pid_net(5)).
+/// Counts the multicast groups in a process's network namespace: about one line each
+/// (proc_pid_net(5)).
 pub(super) fn multicast_groups(pid: i32) -> u64 {
     let lines = |table| {
         dray_process::bounded::read_to_string(format!("/proc/{pid}/net/{table}"))
@@ -322,9 +330,12 @@ mod tests {
     #[test]
     fn reads_own_process() {
         let _socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let found =
-            process(std::process::id().cast_signed(), SocketAccess::ByName, &mut MemoryBudget::default())
-                .unwrap();
+        let found = process(
+            std::process::id().cast_signed(),
+            SocketAccess::ByName,
+            &mut MemoryBudget::default(),
+        )
+        .unwrap();
         assert!(
             memory(found.pid).own_bytes > 0
                 && memory(found.pid).file_bytes > 0
@@ -332,8 +343,9 @@ mod tests {
         );
         assert!(!found.bits32 && found.huge_bytes == 0);
         assert!(found.descriptors.iter().any(|fd| {
-            fd.socket
-                .is_some_and(|socket| (socket.family, socket.protocol) == (libc::AF_INET, libc::IPPROTO_UDP))
+            fd.socket.is_some_and(|socket| {
+                (socket.family, socket.protocol) == (libc::AF_INET, libc::IPPROTO_UDP)
+            })
         }));
     }
 

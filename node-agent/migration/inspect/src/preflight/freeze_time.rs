@@ -1,7 +1,8 @@
-//! Predicts a task's freeze time from the number of kernel objects that CRIU dumps and restores. Does no I/O.
+//! Predicts a task's freeze time from the number of kernel objects that CRIU dumps and restores.
+//! Does no I/O.
 //!
-//! The costs were measured on an idle machine with two 2 GHz CPUs ("Freeze prediction" in `docs/measured.md`). A node
-//! scales the result by what its own migrations have taken.
+//! The costs were measured on an idle machine with two 2 GHz CPUs ("Freeze prediction" in
+//! `docs/measured.md`). A node scales the result by what its own migrations have taken.
 
 use std::time::Duration;
 
@@ -29,7 +30,9 @@ impl ObjectCounts {
     /// Returns the freeze time, without the time to send memory and files.
     #[must_use]
     pub fn freeze_time(&self) -> Duration {
-        Duration::from_micros(self.costs().iter().fold(BASE_US, |sum, (us, ..)| sum.saturating_add(*us)))
+        Duration::from_micros(
+            self.costs().iter().fold(BASE_US, |sum, (us, ..)| sum.saturating_add(*us)),
+        )
     }
 
     /// Names the objects that take the most time, such as `3000 zombies`.
@@ -41,9 +44,14 @@ impl ObjectCounts {
 
     /// Returns the microseconds, the count and the name of each kind of object.
     fn costs(&self) -> [(u64, u64, &'static str); 8] {
-        // Each object takes `us`. CRIU or the kernel search some kinds linearly, which doubles that at `doubles_at`.
+        // Each object takes `us`. CRIU or the kernel search some kinds linearly, which doubles that
+        // at `doubles_at`.
         let cost = |count: u64, us: u64, doubles_at: u64, name| {
-            (count.saturating_mul(us.saturating_add(us.saturating_mul(count) / doubles_at)), count, name)
+            (
+                count.saturating_mul(us.saturating_add(us.saturating_mul(count) / doubles_at)),
+                count,
+                name,
+            )
         };
         [
             cost(self.processes, 8_500, 1_000, "processes"),
@@ -77,12 +85,19 @@ mod tests {
 
     #[test]
     fn names_what_makes_a_freeze_long() {
-        let small =
-            ObjectCounts { processes: 1, threads: 4, mappings: 60, descriptors: 8, ..Default::default() };
+        let small = ObjectCounts {
+            processes: 1,
+            threads: 4,
+            mappings: 60,
+            descriptors: 8,
+            ..Default::default()
+        };
         assert!(small.freeze_time() < Duration::from_millis(100));
         let haunted = ObjectCounts { zombies: 3000, ..small };
         assert!(haunted.freeze_time() > Duration::from_secs(5));
         assert_eq!(haunted.costliest(), "3000 zombies");
-        assert!(ObjectCounts { processes: u64::MAX, ..small }.freeze_time() > haunted.freeze_time());
+        assert!(
+            ObjectCounts { processes: u64::MAX, ..small }.freeze_time() > haunted.freeze_time()
+        );
     }
 }

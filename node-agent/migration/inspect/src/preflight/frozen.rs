@@ -1,18 +1,18 @@
 //! The final preflight check, run right after a container is frozen.
 //!
-//! The check adds to the freeze time, so it covers only short-lived blockers that CRIU wouldn't reject
-//! immediately: an `exec` process, a shared address space, a cgroup that the container has
+//! The check adds to the freeze time, so it covers only short-lived blockers that CRIU wouldn't
+//! reject immediately: an `exec` process, a shared address space, a cgroup that the container has
 //! frozen, a zombie beside a chrooted init, and a fork whose copy wouldn't fit the memory limit.
 
+use dray_fixups::cgroups;
+use dray_linux::error::OsContext;
+use dray_memory::dirty::process::sharing_address_space;
+use dray_process::freezer::{Freezer, FreezerError};
 use procfs::FromRead as _;
 use procfs::process::Stat;
 
 use super::report::{Blocker, ProcessCondition};
 use super::{check_memory_limit, facts, zombies};
-use dray_fixups::cgroups;
-use dray_linux::error::OsContext;
-use dray_memory::dirty::process::sharing_address_space;
-use dray_process::freezer::{Freezer, FreezerError};
 
 /// Returns the reason, if any, why CRIU must not dump a frozen container right now.
 ///
@@ -22,7 +22,8 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
     let pids = freezer.pids()?;
     let has_entered = |pid: &&i32| {
         **pid != init
-            && Stat::from_file(format!("/proc/{pid}/stat")).is_ok_and(|stat| !pids.contains(&stat.ppid))
+            && Stat::from_file(format!("/proc/{pid}/stat"))
+                .is_ok_and(|stat| !pids.contains(&stat.ppid))
     };
     if let Some(pid) = pids.iter().find(has_entered) {
         return Ok(Some(Blocker::Entered { process: facts::name(*pid) }));
@@ -30,7 +31,9 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
     if let Some(blocker) = inspect_seized(init, freezer)? {
         return Ok(Some(blocker));
     }
-    if let Some(blocker) = check_memory_limit(init, freezer).context("read the container's memory usage")? {
+    if let Some(blocker) =
+        check_memory_limit(init, freezer).context("read the container's memory usage")?
+    {
         return Ok(Some(blocker));
     }
     let condition = ProcessCondition::SharedMemory;
@@ -39,13 +42,15 @@ pub fn inspect_frozen(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, F
         .map(|pid| Blocker::Process { process: facts::name(pid), condition }))
 }
 
-/// The part of [`inspect_frozen`] that protects CRIU from the container. It must be repeated once CRIU has stopped all
-/// threads, because a frozen process can still be killed, or finish a system call.
+/// The part of [`inspect_frozen`] that protects CRIU from the container. It must be repeated once
+/// CRIU has stopped all threads, because a frozen process can still be killed, or finish a system
+/// call.
 ///
 /// # Errors
 /// Fails if the container's processes can't be listed.
 pub fn inspect_seized(init: i32, freezer: &Freezer) -> Result<Option<Blocker>, FreezerError> {
     let file = cgroups::unsupported(freezer).context("read the container's cgroups")?;
-    let has_zombies = || !freezer.pids().is_ok_and(|pids| zombies::children_of(pids.into_iter()).is_empty());
+    let has_zombies =
+        || !freezer.pids().is_ok_and(|pids| zombies::children_of(pids.into_iter()).is_empty());
     Ok(file.map(|file| Blocker::Cgroup { file }).or_else(|| zombies::in_chroot(init, has_zombies)))
 }

@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
-use super::facts::{self, Descriptor, ProcessFacts};
-use super::report::{Blocker, ProcessCondition};
 use dray_process::freezer::Freezer;
 use dray_process::kernel::{AioRequests, KernelThread};
+
+use super::facts::{self, Descriptor, ProcessFacts};
+use super::report::{Blocker, ProcessCondition};
 
 /// How long a container stays frozen for its AIO requests.
 const AIO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,13 +58,17 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
         if is_unix && leader.has_empty_datagram(descriptor.fd).unwrap_or(false) {
             conditions.push(ProcessCondition::EmptyDatagram(descriptor.fd));
         }
-        if descriptor.link.starts_with("socket:") && leader.has_tcp_keys(descriptor.fd).unwrap_or(false) {
+        if descriptor.link.starts_with("socket:")
+            && leader.has_tcp_keys(descriptor.fd).unwrap_or(false)
+        {
             conditions.push(ProcessCondition::TcpKeys(descriptor.fd));
         }
         if descriptor.is_partly_read {
             conditions.push(ProcessCondition::PartlyRead(descriptor.link.clone()));
         }
-        if is_irreplaceable(descriptor, process) && leader.is_linkable(descriptor.fd).unwrap_or(false) {
+        if is_irreplaceable(descriptor, process)
+            && leader.is_linkable(descriptor.fd).unwrap_or(false)
+        {
             conditions.push(ProcessCondition::LinkableFile(descriptor.fd));
         }
     }
@@ -76,5 +81,6 @@ pub(super) fn blockers(process: &ProcessFacts) -> Vec<Blocker> {
 fn is_irreplaceable(descriptor: &Descriptor, process: &ProcessFacts) -> bool {
     let Some(bytes) = descriptor.deleted_bytes else { return false };
 
-    bytes > TMPFILE_BYTES_MAX || process.mappings.iter().any(|mapping| mapping.link == descriptor.link)
+    bytes > TMPFILE_BYTES_MAX
+        || process.mappings.iter().any(|mapping| mapping.link == descriptor.link)
 }

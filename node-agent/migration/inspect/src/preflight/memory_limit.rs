@@ -7,6 +7,8 @@
 use std::io;
 use std::time::Duration;
 
+use dray_memory::dirty::process::sharing_address_space;
+use dray_process::freezer::Freezer;
 use procfs::process::Stat;
 use procfs::{Current as _, FromRead as _, Uptime};
 
@@ -14,8 +16,6 @@ use super::facts::{ChargedMemory, MemoryCgroup};
 use super::report::{Blocker, FORK_TIMEOUT};
 use super::target::kibibytes;
 use crate::proc::{Fields, ProcDir};
-use dray_memory::dirty::process::sharing_address_space;
-use dray_process::freezer::Freezer;
 
 /// The kernel's memory for a process, besides its page tables and threads.
 const PROCESS_KERNEL_BYTES: u64 = 32 << 10;
@@ -48,7 +48,8 @@ pub fn check_memory_limit(init: i32, freezer: &Freezer) -> io::Result<Option<Blo
     // A child of vfork(2) reports its parent's memory.
     let sharing = sharing_address_space(&pids);
     let mut processes: Vec<_> = pids.into_iter().filter_map(RestoredProcess::read).collect();
-    processes.retain(|process| !(sharing.contains(&process.pid) && sharing.contains(&process.parent)));
+    processes
+        .retain(|process| !(sharing.contains(&process.pid) && sharing.contains(&process.parent)));
 
     let is_young = |pid| age(pid).is_none_or(|age| age < FORK_TIMEOUT);
     Ok(evaluate(&processes, cgroup.usage()?, limit, is_young))
@@ -103,9 +104,12 @@ fn evaluate(
         return None;
     }
 
-    let large: Vec<_> = processes.iter().filter(|process| process.bytes >= needed - limit).collect();
-    let mut children = large.iter().filter(|child| large.iter().any(|parent| parent.pid == child.parent));
-    let may_pass = children.next().is_some_and(|child| is_young(child.pid)) && children.next().is_none();
+    let large: Vec<_> =
+        processes.iter().filter(|process| process.bytes >= needed - limit).collect();
+    let mut children =
+        large.iter().filter(|child| large.iter().any(|parent| parent.pid == child.parent));
+    let may_pass =
+        children.next().is_some_and(|child| is_young(child.pid)) && children.next().is_none();
 
     Some(Blocker::OverLimit { needed, limit, may_pass })
 }
@@ -117,7 +121,8 @@ impl RestoredProcess {
         let fields = Fields::of(&status);
 
         let anonymous_bytes = kibibytes(&status, "RssAnon:");
-        let page_bytes = anonymous_bytes + kibibytes(&status, "VmSwap:") + kibibytes(&status, "VmPTE:");
+        let page_bytes =
+            anonymous_bytes + kibibytes(&status, "VmSwap:") + kibibytes(&status, "VmPTE:");
         let kernel_bytes =
             PROCESS_KERNEL_BYTES + u64::from(fields.innermost("Threads")) * THREAD_KERNEL_BYTES;
 

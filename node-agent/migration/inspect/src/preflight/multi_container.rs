@@ -5,19 +5,22 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::PathBuf;
 use std::{fs, io};
 
-use super::report::{Blocker, PreflightReport};
-use super::{PreflightError, diag};
 use dray_linux::error::OsContext;
 use dray_linux::process::is_gone;
 use dray_process::bounded;
 use dray_process::freezer::{Freezer, FreezerError};
 use dray_process::maps::{MapsLine, map_files_path};
 
+use super::report::{Blocker, PreflightReport};
+use super::{PreflightError, diag};
+
 impl PreflightReport {
     /// Merges one container's preflight report into the report for its whole task.
     pub fn add(&mut self, container: &str, other: PreflightReport) {
-        let named =
-            |blocker| Blocker::InContainer { container: container.to_owned(), blocker: Box::new(blocker) };
+        let named = |blocker| Blocker::InContainer {
+            container: container.to_owned(),
+            blocker: Box::new(blocker),
+        };
         self.blockers.extend(other.blockers.into_iter().map(named));
         self.counts += other.counts;
         self.resident_bytes += other.resident_bytes;
@@ -30,8 +33,8 @@ impl PreflightReport {
     }
 }
 
-/// Finds a pipe or deleted file that is open in two containers. CRIU can't detect this, because each CRIU
-/// process sees only one container.
+/// Finds a pipe or deleted file that is open in two containers. CRIU can't detect this, because
+/// each CRIU process sees only one container.
 ///
 /// # Errors
 /// Fails if a container's processes can't be listed.
@@ -51,8 +54,8 @@ pub fn find_shared_open_file<'a>(
     Ok(None)
 }
 
-/// Returns whether a Unix socket connects two of the containers, which all share the network namespace of
-/// `init`. Such a connection may be short-lived.
+/// Returns whether a Unix socket connects two of the containers, which all share the network
+/// namespace of `init`. Such a connection may be short-lived.
 ///
 /// # Errors
 /// Fails if the processes or sockets can't be listed.
@@ -62,24 +65,30 @@ pub fn have_unix_connection<'a>(
 ) -> Result<bool, PreflightError> {
     let mut owners = BTreeMap::new();
     for (number, freezer) in containers.enumerate() {
-        let files =
-            freezer.pids()?.into_iter().flat_map(descriptors).filter_map(|fd| fs::metadata(fd.path()).ok());
-        owners.extend(files.filter(|file| file.file_type().is_socket()).map(|socket| (socket.ino(), number)));
+        let files = freezer
+            .pids()?
+            .into_iter()
+            .flat_map(descriptors)
+            .filter_map(|fd| fs::metadata(fd.path()).ok());
+        owners.extend(
+            files.filter(|file| file.file_type().is_socket()).map(|socket| (socket.ino(), number)),
+        );
     }
     let sockets = diag::unix_sockets(init).map_err(|cause| PreflightError::Init { init, cause })?;
     let mut pairs = sockets.iter().flat_map(|(inode, socket)| {
         socket.peer.iter().chain(&socket.waiting).map(move |other| (inode, other))
     });
-    Ok(pairs
-        .any(|(one, other)| owners.get(one).zip(owners.get(other)).is_some_and(|(one, other)| one != other)))
+    Ok(pairs.any(|(one, other)| {
+        owners.get(one).zip(owners.get(other)).is_some_and(|(one, other)| one != other)
+    }))
 }
 
 fn descriptors(pid: i32) -> impl Iterator<Item = fs::DirEntry> {
     fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten()
 }
 
-/// Returns the device, inode and path of each file that a migration recreates for one container: pipes, and open
-/// or mapped files without a name. System V segments belong to the whole task.
+/// Returns the device, inode and path of each file that a migration recreates for one container:
+/// pipes, and open or mapped files without a name. System V segments belong to the whole task.
 fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), PathBuf)>> {
     let maps = match bounded::read_to_string(format!("/proc/{pid}/maps")) {
         Err(cause) if is_gone(&cause) => String::new(),
@@ -89,8 +98,9 @@ fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), Path
     let unnamed = maps.lines().filter_map(MapsLine::parse).filter(|line| is_unnamed(line.name));
     let mapped: Vec<PathBuf> = unnamed.map(|line| map_files_path(pid, line.span)).collect();
     Ok(descriptors(pid).map(|fd| fd.path()).chain(mapped).filter_map(|path| {
-        let is_copied =
-            |file: &fs::Metadata| file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0);
+        let is_copied = |file: &fs::Metadata| {
+            file.file_type().is_fifo() || (file.is_file() && file.nlink() == 0)
+        };
         let file = fs::metadata(&path).ok().filter(is_copied)?;
         Some(((file.dev(), file.ino()), fs::read_link(&path).ok()?))
     }))
@@ -98,15 +108,18 @@ fn copied_by_criu(pid: i32) -> io::Result<impl Iterator<Item = ((u64, u64), Path
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::os::fd::AsFd;
+
     use dray_process::sys::mapped::MappedFile;
     use rustix::fs::{MemfdFlags, memfd_create};
-    use std::os::fd::AsFd;
+
+    use super::*;
 
     #[test]
     fn memfd_that_is_only_mapped_cannot_be_shared_either() {
         let _mapped =
-            MappedFile::new(memfd_create("only-mapped", MemfdFlags::CLOEXEC).unwrap().as_fd(), 1).unwrap();
+            MappedFile::new(memfd_create("only-mapped", MemfdFlags::CLOEXEC).unwrap().as_fd(), 1)
+                .unwrap();
         let mut copied = copied_by_criu(std::process::id().cast_signed()).unwrap();
         assert!(copied.any(|(_, path)| path.as_os_str() == "/memfd:only-mapped (deleted)"));
     }
@@ -119,7 +132,9 @@ mod tests {
         drop(file);
 
         assert!(
-            copied_by_criu(std::process::id().cast_signed()).unwrap().any(|((_, found), _)| found == inode)
+            copied_by_criu(std::process::id().cast_signed())
+                .unwrap()
+                .any(|((_, found), _)| found == inode)
         );
     }
 }

@@ -33,8 +33,8 @@ pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result
                 continue;
             }
 
-            let is_current =
-                vmas::list_files(pid)?.contains(&vma) && fs::read_link(link).is_ok_and(|now| now == path);
+            let is_current = vmas::list_files(pid)?.contains(&vma)
+                && fs::read_link(link).is_ok_and(|now| now == path);
             if is_current && verdict? {
                 return Ok(Some(Blocker::Overwritten { process: facts::name(pid), path }));
             }
@@ -47,12 +47,19 @@ pub fn find_overwritten_mapping(spec: &DumpSpec, upper_dir: &Path) -> io::Result
 ///
 /// # Errors
 /// Fails if the kernel's structs can't be read.
-pub fn is_overwritten(vma: &Vma, path: &Path, spec: &DumpSpec, upper_dir: &Path) -> io::Result<bool> {
+pub fn is_overwritten(
+    vma: &Vma,
+    path: &Path,
+    spec: &DumpSpec,
+    upper_dir: &Path,
+) -> io::Result<bool> {
     if spec.mounts.iter().any(|mount| path.starts_with(mount)) {
         return Ok(false);
     }
     let upper = match upper_dir.join(path.strip_prefix("/").unwrap_or(path)).symlink_metadata() {
-        Err(cause) if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+        Err(cause)
+            if matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) =>
+        {
             return Ok(false);
         }
         // With " (deleted)" appended, a name can be longer than that of any file.
@@ -68,7 +75,8 @@ pub fn is_overwritten(vma: &Vma, path: &Path, spec: &DumpSpec, upper_dir: &Path)
 /// # Errors
 /// Fails if the kernel's structs can't be read.
 pub fn maps_other_version(vma: &Vma, current: &fs::Metadata) -> io::Result<bool> {
-    // A copy-up for chmod(2) or rename(2) keeps the size and the time, whose member was renamed twice.
+    // A copy-up for chmod(2) or rename(2) keeps the size and the time, whose member was renamed
+    // twice.
     let mapped = KernelStruct::read("file", vma.file)?.follow("f_inode", "inode")?;
     let old_name = ["i_mtime.tv_sec", "__i_mtime.tv_sec"].into_iter().find(|name| mapped.has(name));
     let modified = mapped.get::<u64>(old_name.unwrap_or("i_mtime_sec"))?.cast_signed();

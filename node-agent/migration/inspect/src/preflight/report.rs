@@ -1,17 +1,17 @@
-//! The result of the preflight checks, and the messages shown to the user who requested the migration.
+//! The result of the preflight checks, and the messages shown to the user who requested the
+//! migration.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use dray_fixups::terminals::TerminalBlocker;
+pub use dray_process::name::Name;
+use serde::{Deserialize, Serialize};
 
 use super::deferred::DEFERRED_HANDSHAKE_TIMEOUT;
 use super::freeze_time::ObjectCounts;
-pub use dray_process::name::Name;
 
 mod condition;
 mod object;
@@ -26,15 +26,16 @@ pub struct PreflightReport {
     /// Everything that currently prevents a migration.
     pub blockers: Vec<Blocker>,
     pub counts: ObjectCounts,
-    /// Total memory of all processes, in bytes. Shared memory and mapped files count once. Pages shared
-    /// copy-on-write since a fork count once per process, because a restore duplicates them.
+    /// Total memory of all processes, in bytes. Shared memory and mapped files count once. Pages
+    /// shared copy-on-write since a fork count once per process, because a restore duplicates them.
     pub resident_bytes: u64,
-    /// The part of `resident_bytes` that is shared memory without a backing file. A migration compares all of
-    /// that memory with the target's copy while the container is frozen.
+    /// The part of `resident_bytes` that is shared memory without a backing file. A migration
+    /// compares all of that memory with the target's copy while the container is frozen.
     pub shared_bytes: u64,
     /// Memory in huge pages, in bytes.
     pub huge_bytes: u64,
-    /// Total size of the deleted files that are still in use, and that CRIU's images include (ghost files).
+    /// Total size of the deleted files that are still in use, and that CRIU's images include (ghost
+    /// files).
     pub ghost_bytes: u64,
     /// Total size of the large deleted files in the writable layer, which are pre-copied.
     pub deleted_bytes: u64,
@@ -51,9 +52,11 @@ pub enum Blocker {
     /// A reason that blocks migration, found in one container of a multi-container task.
     #[error("in container {container}, {blocker}")]
     InContainer { container: String, blocker: Box<Blocker> },
-    /// Two containers have the same pipe or deleted file open. After a restore, each would have its own copy.
+    /// Two containers have the same pipe or deleted file open. After a restore, each would have its
+    /// own copy.
     #[error(
-        "two containers share the open pipe or deleted file {path}: have the containers communicate over TCP or through regular files"
+        "two containers share the open pipe or deleted file {path}: have the containers \
+         communicate over TCP or through regular files"
     )]
     OpenTwice { path: PathBuf },
     /// A process is in a state that can't be migrated.
@@ -62,18 +65,21 @@ pub enum Blocker {
     /// A process has a file descriptor for an object that CRIU can't checkpoint.
     #[error("{process} uses {object} (fd {fd}): {}", object.advice())]
     Descriptor { process: Name, fd: i32, object: UnsupportedObject },
-    /// A process has mapped an object that CRIU can't checkpoint. The object's descriptor may already be
-    /// closed.
+    /// A process has mapped an object that CRIU can't checkpoint. The object's descriptor may
+    /// already be closed.
     #[error("{process} has {object} mapped into memory: {}", object.advice())]
     Mapped { process: Name, object: UnsupportedObject },
     /// A process has a file open that is outside the container's mounts.
     #[error(
-        "{process} has {path} open (fd {fd}), which is outside the container: restart the container without that file"
+        "{process} has {path} open (fd {fd}), which is outside the container: restart the \
+         container without that file"
     )]
     OutsideFile { process: Name, fd: i32, path: PathBuf },
     /// A deleted file is still in use and exceeds CRIU's ghost file size limit.
     #[error(
-        "{process} uses the deleted file {path} of {bytes} bytes, which exceeds the {limit_bytes}-byte limit for deleted files in volumes: have the application close the file, or keep it in the writable layer or a tmpfs"
+        "{process} uses the deleted file {path} of {bytes} bytes, which exceeds the \
+         {limit_bytes}-byte limit for deleted files in volumes: have the application close the \
+         file, or keep it in the writable layer or a tmpfs"
     )]
     Deleted {
         process: Name,
@@ -86,21 +92,25 @@ pub enum Blocker {
     },
     /// The freeze would be far longer than the user accepts.
     #[error(
-        "the task would be frozen for {predicted_ms} ms or more, mostly for its {costliest}: reduce their number, or allow that with `migration.maxDowntime` or --max-downtime"
+        "the task would be frozen for {predicted_ms} ms or more, mostly for its {costliest}: \
+         reduce their number, or allow that with `migration.maxDowntime` or --max-downtime"
     )]
     LongFreeze { predicted_ms: u64, costliest: String },
-    /// The leaders of a running process's group and of its session are different zombies. CRIU's restore would hang.
+    /// The leaders of a running process's group and of its session are different zombies. CRIU's
+    /// restore would hang.
     #[error(
-        "process {command:?} and its session leader are both zombies, but its process group still runs: set `init: true`, which reaps orphans"
+        "process {command:?} and its session leader are both zombies, but its process group still \
+         runs: set `init: true`, which reaps orphans"
     )]
     Zombies {
         /// Command name of the zombie process.
         command: String,
     },
-    /// A process has a file open on a read-only mount, and the file has since been replaced or deleted on the
-    /// host.
+    /// A process has a file open on a read-only mount, and the file has since been replaced or
+    /// deleted on the host.
     #[error(
-        "{process} still has {path} open, which was replaced or deleted on the host: have the application reopen the file, or restart the application"
+        "{process} still has {path} open, which was replaced or deleted on the host: have the \
+         application reopen the file, or restart the application"
     )]
     Replaced {
         process: Name,
@@ -109,11 +119,13 @@ pub enum Blocker {
     },
     /// A process still sees the image's version of a mapped file.
     #[error(
-        "{process} has the image's {path} mapped into memory, which has been overwritten since: restart the process, and replace such files by renaming"
+        "{process} has the image's {path} mapped into memory, which has been overwritten since: \
+         restart the process, and replace such files by renaming"
     )]
     Overwritten { process: Name, path: PathBuf },
     /// The peer of a Unix socket is outside the container.
-    #[error("{process} has a Unix socket (fd {fd}, {}) whose peer is outside the container: close the connection, or use TCP instead", address.as_deref().unwrap_or("unnamed"))]
+    #[error("{process} has a Unix socket (fd {fd}, {}) whose peer is outside the container: close \
+             the connection, or use TCP instead", address.as_deref().unwrap_or("unnamed"))]
     OutsidePeer {
         process: Name,
         fd: i32,
@@ -122,7 +134,8 @@ pub enum Blocker {
     },
     /// A listener has pending connections that the application isn't accepting.
     #[error(
-        "{process} is not accepting {connections} pending connections on {address}: have the application accept the connections or close the listener"
+        "{process} is not accepting {connections} pending connections on {address}: have the \
+         application accept the connections or close the listener"
     )]
     NotAccepted {
         /// The process that owns the listener.
@@ -134,7 +147,8 @@ pub enum Blocker {
     },
     /// A process outside the container holds a lock on one of the container's open files.
     #[error(
-        "{process} has {path} open, which is locked by host process {by}: stop the host process, or have it release the lock"
+        "{process} has {path} open, which is locked by host process {by}: stop the host process, \
+         or have it release the lock"
     )]
     Locked {
         /// The container process that has the file open.
@@ -145,14 +159,18 @@ pub enum Blocker {
     },
     /// A process holds a lock that other nodes see too.
     #[error(
-        "{process} holds a lock on {path}, which is on a shared path, where a lock can't pass to another node: have the application release the lock, or keep the file in a volume"
+        "{process} holds a lock on {path}, which is on a shared path, where a lock can't pass to \
+         another node: have the application release the lock, or keep the file in a volume"
     )]
     SharedLock { process: Name, path: PathBuf },
     /// The node has mounted another share at a shared path since the container started.
     #[error("the task still uses a share that the node has replaced at {path}: restart the task")]
     ReplacedShare { path: PathBuf },
     /// A process watches a symlink whose target doesn't exist.
-    #[error("the task has an inotify watch on the dangling symlink {path}: create its target, or remove it")]
+    #[error(
+        "the task has an inotify watch on the dangling symlink {path}: create its target, or \
+         remove it"
+    )]
     DanglingWatch { path: PathBuf },
     /// A process is being traced by a debugger outside the container.
     #[error("{process} is being traced by host process {by}: detach the debugger")]
@@ -163,7 +181,8 @@ pub enum Blocker {
     },
     /// A process that was started from outside the container (`exec`) is still running.
     #[error(
-        "{process} was started from outside the container (exec): wait for the process to exit, or kill it"
+        "{process} was started from outside the container (exec): wait for the process to exit, \
+         or kill it"
     )]
     Entered { process: Name },
     /// A process uses a terminal in a way that can't be restored.
@@ -182,12 +201,15 @@ pub enum Blocker {
     },
     /// A control file in one of the container's own cgroups has a value that can't be restored.
     #[error(
-        "the container has set /sys/fs/cgroup/{file}, but a cgroup can't migrate if it is frozen or threaded, limits a device, or has both processes and children: undo that, for example with `systemctl thaw`"
+        "the container has set /sys/fs/cgroup/{file}, but a cgroup can't migrate if it is frozen \
+         or threaded, limits a device, or has both processes and children: undo that, for example \
+         with `systemctl thaw`"
     )]
     Cgroup { file: PathBuf },
     /// The container has a mount that neither CRIU nor Dray can recreate.
     #[error(
-        "the mount at {path} has unsupported type {kind}: unmount it, or have the application write to a regular directory"
+        "the mount at {path} has unsupported type {kind}: unmount it, or have the application \
+         write to a regular directory"
     )]
     Mount {
         /// The mount point.
@@ -195,21 +217,25 @@ pub enum Blocker {
         /// The file system type.
         kind: String,
     },
-    /// The container has a mount on a `/proc` or `/sys` path that doesn't exist on the migration's target
-    /// node.
+    /// The container has a mount on a `/proc` or `/sys` path that doesn't exist on the migration's
+    /// target node.
     #[error(
-        "the container has a mount at {path}, a path that the target's kernel does not provide: choose a target with the same kernel configuration and cgroup layout"
+        "the container has a mount at {path}, a path that the target's kernel does not provide: \
+         choose a target with the same kernel configuration and cgroup layout"
     )]
     NoSuchPath { path: PathBuf },
     /// A process runs a 32-bit binary, which the target node's kernel doesn't support.
     #[error(
-        "{process} is a 32-bit binary, which the target's kernel does not support: choose another target, or run a 64-bit build"
+        "{process} is a 32-bit binary, which the target's kernel does not support: choose another \
+         target, or run a 64-bit build"
     )]
     Bits32 { process: Name },
-    /// The restored container would exceed its memory limit, because a restore duplicates pages that are
-    /// shared copy-on-write since a fork.
+    /// The restored container would exceed its memory limit, because a restore duplicates pages
+    /// that are shared copy-on-write since a fork.
     #[error(
-        "the restored container would use {needed} bytes of memory, exceeding its limit of {limit} bytes, because pages shared since a fork are duplicated for each process: raise the memory limit, or run fewer processes"
+        "the restored container would use {needed} bytes of memory, exceeding its limit of \
+         {limit} bytes, because pages shared since a fork are duplicated for each process: raise \
+         the memory limit, or run fewer processes"
     )]
     OverLimit {
         /// Memory usage after the restore, in bytes.
@@ -221,12 +247,14 @@ pub enum Blocker {
     },
     /// The target would apply a lowered memory limit that the source couldn't.
     #[error(
-        "the container uses {used} bytes of memory, exceeding its new limit of {limit} bytes: raise the memory limit, or restart the task"
+        "the container uses {used} bytes of memory, exceeding its new limit of {limit} bytes: \
+         raise the memory limit, or restart the task"
     )]
     LoweredLimit { used: u64, limit: u64 },
     /// The target node has too little of a resource.
     #[error(
-        "the task needs {needed} bytes of {of} on the target, but only {available} are available: choose another target, or free up capacity on this one"
+        "the task needs {needed} bytes of {of} on the target, but only {available} are available: \
+         choose another target, or free up capacity on this one"
     )]
     InsufficientCapacity {
         of: TargetResource,
@@ -237,7 +265,9 @@ pub enum Blocker {
     },
     /// The source node agent's run directory has too little free space for the CRIU images.
     #[error(
-        "the checkpoint needs {needed} bytes in the source agent's run directory, but only {available} are available: free up space there, or configure a larger run_dir for the agent"
+        "the checkpoint needs {needed} bytes in the source agent's run directory, but only \
+         {available} are available: free up space there, or configure a larger run_dir for the \
+         agent"
     )]
     SourceRunDirFull {
         /// Bytes required.
@@ -245,9 +275,10 @@ pub enum Blocker {
         /// Bytes available on the migration's source node.
         available: u64,
     },
-    /// The target node's CRIU is older than the source node's and may be unable to read the checkpoint
-    /// images.
-    #[error("the target's CRIU {target} is older than the source's {}: upgrade CRIU by running deploy/setup-host.sh on the target", .r#source)]
+    /// The target node's CRIU is older than the source node's and may be unable to read the
+    /// checkpoint images.
+    #[error("the target's CRIU {target} is older than the source's {}: upgrade CRIU by running \
+             deploy/setup-host.sh on the target", .r#source)]
     OlderCriu {
         /// CRIU version on the migration's source node.
         // The raw identifier keeps `thiserror` from taking this field for the error's cause.
@@ -277,7 +308,8 @@ pub enum TargetResource {
 
 /// How long a migration waits for most transient blockers.
 pub const TRANSIENT_BLOCKER_TIMEOUT: Duration = Duration::from_secs(15);
-/// `sshd` has no free descriptors until a client logs in, or its `LoginGraceTime` of two minutes is over.
+/// `sshd` has no free descriptors until a client logs in, or its `LoginGraceTime` of two minutes is
+/// over.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(130);
 /// Up to which age a forked child is expected to exit, if the task's copy wouldn't fit with it.
 pub(super) const FORK_TIMEOUT: Duration = Duration::from_secs(300);
@@ -294,11 +326,13 @@ pub fn summarize(blockers: &[Blocker]) -> String {
 }
 
 impl Blocker {
-    /// Returns how long a migration waits for the blocker to pass by itself, or `None` if it usually doesn't.
+    /// Returns how long a migration waits for the blocker to pass by itself, or `None` if it
+    /// usually doesn't.
     #[must_use]
     pub fn timeout(&self) -> Option<Duration> {
         use ProcessCondition::{
-            ClosedSender, DeferredHandshake, NoDescriptors, QueuedSignals, SharedMemory, ZombiesInChroot,
+            ClosedSender, DeferredHandshake, NoDescriptors, QueuedSignals, SharedMemory,
+            ZombiesInChroot,
         };
         match self {
             Self::InContainer { blocker, .. } => blocker.timeout(),
@@ -306,7 +340,9 @@ impl Blocker {
             Self::Process { condition: DeferredHandshake(_) | ClosedSender(_), .. } => {
                 Some(DEFERRED_HANDSHAKE_TIMEOUT)
             }
-            Self::Process { condition: SharedMemory | QueuedSignals(_) | ZombiesInChroot, .. }
+            Self::Process {
+                condition: SharedMemory | QueuedSignals(_) | ZombiesInChroot, ..
+            }
             | Self::Descriptor { object: UnsupportedObject::UnreadNetlink, .. }
             | Self::Process { condition: ProcessCondition::PartlyRead(_), .. }
             | Self::Process { condition: ProcessCondition::AioPoll, .. }
@@ -342,12 +378,15 @@ impl Blocker {
     pub fn only_blocks_criu(&self) -> bool {
         match self {
             Self::InContainer { blocker, .. } => blocker.only_blocks_criu(),
-            _ => matches!(self, Self::OverLimit { .. } | Self::LongFreeze { .. } | Self::Zombies { .. }),
+            _ => matches!(
+                self,
+                Self::OverLimit { .. } | Self::LongFreeze { .. } | Self::Zombies { .. }
+            ),
         }
     }
 
-    /// Returns whether `later`, from a subsequent preflight scan, is the same migration blocker. Ignores
-    /// changes in the number of pending connections and in memory usage.
+    /// Returns whether `later`, from a subsequent preflight scan, is the same migration blocker.
+    /// Ignores changes in the number of pending connections and in memory usage.
     pub(super) fn is_same_as(&self, later: &Blocker) -> bool {
         match (self, later) {
             (

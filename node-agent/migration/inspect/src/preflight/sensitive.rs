@@ -25,7 +25,11 @@ pub fn find_lucene_lock(pids: &[i32], devices: &[u64]) -> io::Result<Option<Path
     find_among(pids, devices, is_lucene_lock)
 }
 
-fn find_among(pids: &[i32], devices: &[u64], is_wanted: fn(&Path) -> bool) -> io::Result<Option<PathBuf>> {
+fn find_among(
+    pids: &[i32],
+    devices: &[u64],
+    is_wanted: fn(&Path) -> bool,
+) -> io::Result<Option<PathBuf>> {
     for &pid in pids {
         for fd in descriptors(pid, is_wanted)? {
             match path_if_sensitive(pid, fd, devices) {
@@ -48,9 +52,14 @@ fn path_if_sensitive(pid: i32, fd: i32, devices: &[u64]) -> io::Result<Option<Pa
 
     let info = bounded::read_to_string(format!("/proc/{pid}/fdinfo/{fd}"))?;
     let is_locked = LockEntry::parse_fdinfo(&info).next().is_some();
-    let has_pages = file.is_file() && file.len() > 0 && file.len().is_multiple_of(SQLITE_PAGE_BYTES_MIN);
+    let has_pages =
+        file.is_file() && file.len() > 0 && file.len().is_multiple_of(SQLITE_PAGE_BYTES_MIN);
 
-    if is_locked || has_pages && is_sqlite(pid, fd)? { fs::read_link(link).map(Some) } else { Ok(None) }
+    if is_locked || has_pages && is_sqlite(pid, fd)? {
+        fs::read_link(link).map(Some)
+    } else {
+        Ok(None)
+    }
 }
 
 fn is_sqlite(pid: i32, fd: i32) -> io::Result<bool> {

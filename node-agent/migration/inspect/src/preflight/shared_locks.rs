@@ -12,22 +12,32 @@ use super::{Blocker, PreflightError, PreflightReport, facts, scan_repeatedly};
 use crate::spec::DumpSpec;
 
 /// Like [`find_shared_locks`], but ignores locks that a running container holds only briefly.
-pub fn confirm_shared_locks(spec: &DumpSpec, shared: &[PathBuf]) -> Result<Vec<Blocker>, PreflightError> {
-    let scan = || Ok(PreflightReport { blockers: find_shared_locks(spec, shared)?, ..Default::default() });
+pub fn confirm_shared_locks(
+    spec: &DumpSpec,
+    shared: &[PathBuf],
+) -> Result<Vec<Blocker>, PreflightError> {
+    let scan =
+        || Ok(PreflightReport { blockers: find_shared_locks(spec, shared)?, ..Default::default() });
     Ok(scan_repeatedly(scan)?.blockers)
 }
 
 /// Returns a blocker for each process that holds a lock in one of the container's `shared` mounts.
-pub fn find_shared_locks(spec: &DumpSpec, shared: &[PathBuf]) -> Result<Vec<Blocker>, PreflightError> {
+pub fn find_shared_locks(
+    spec: &DumpSpec,
+    shared: &[PathBuf],
+) -> Result<Vec<Blocker>, PreflightError> {
     if shared.is_empty() {
         return Ok(Vec::new());
     }
 
     let mut blockers = Vec::new();
     for pid in spec.freezer.pids()? {
-        let is_shared = |file: &Path| mount_of(spec, file).is_some_and(|mount| shared.contains(mount));
+        let is_shared =
+            |file: &Path| mount_of(spec, file).is_some_and(|mount| shared.contains(mount));
         match locked_file(pid, is_shared) {
-            Ok(Some(path)) => blockers.push(Blocker::SharedLock { process: facts::name(pid), path }),
+            Ok(Some(path)) => {
+                blockers.push(Blocker::SharedLock { process: facts::name(pid), path })
+            }
             Ok(None) => {}
             Err(cause) => return Err(PreflightError::Init { init: spec.init, cause }),
         }

@@ -1,5 +1,5 @@
-//! Compares a container's requirements, reported by the source node, with the resources available on the
-//! target node.
+//! Compares a container's requirements, reported by the source node, with the resources available
+//! on the target node.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use super::report::{Blocker, Name, PreflightReport, TargetResource};
 
-/// A sysctl that exists only if the x86-64 kernel supports 32-bit binaries (see the kernel's sysctl/abi
-/// documentation).
+/// A sysctl that exists only if the x86-64 kernel supports 32-bit binaries (see the kernel's
+/// sysctl/abi documentation).
 const VSYSCALL32_SYSCTL: &str = "/proc/sys/abi/vsyscall32";
 
 /// The resources and kernel features that a container requires on a target node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TargetRequirements {
-    /// The container's mount points under `/proc` and `/sys`, which must exist on the migration's target
-    /// node.
+    /// The container's mount points under `/proc` and `/sys`, which must exist on the migration's
+    /// target node.
     pub paths: BTreeSet<PathBuf>,
     /// Memory required by the container's processes.
     pub memory_bytes: u64,
@@ -42,7 +42,8 @@ pub struct TargetRequirements {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TargetCapacity {
-    /// The container's mount points under `/proc` and `/sys` that don't exist on the migration's target node.
+    /// The container's mount points under `/proc` and `/sys` that don't exist on the migration's
+    /// target node.
     pub absent: BTreeSet<PathBuf>,
     /// Memory available without swapping.
     pub memory_bytes: u64,
@@ -57,8 +58,9 @@ pub struct TargetCapacity {
 }
 
 impl TargetRequirements {
-    /// Derives a container's requirements from its preflight report. `mounts` is as for [`super::inspect`],
-    /// and `disk_bytes` is the size of the container's own files. The caller fills in the checkpoint size.
+    /// Derives a container's requirements from its preflight report. `mounts` is as for
+    /// [`super::inspect`], and `disk_bytes` is the size of the container's own files. The caller
+    /// fills in the checkpoint size.
     #[must_use]
     pub fn of(report: &PreflightReport, mounts: &[PathBuf], disk_bytes: u64, criu: &str) -> Self {
         let of_kernel = |path: &&PathBuf| path.starts_with("/proc") || path.starts_with("/sys");
@@ -74,8 +76,8 @@ impl TargetRequirements {
         }
     }
 
-    /// Returns a migration blocker for each of the container's requirements that the target node doesn't
-    /// meet. The caller compares CRIU versions separately.
+    /// Returns a migration blocker for each of the container's requirements that the target node
+    /// doesn't meet. The caller compares CRIU versions separately.
     #[must_use]
     pub fn unmet(&self, offer: &TargetCapacity) -> Vec<Blocker> {
         let paths = self.paths.intersection(&offer.absent).cloned();
@@ -98,12 +100,16 @@ impl TargetRequirements {
 }
 
 impl TargetCapacity {
-    /// Measures this node's available resources for `needs`. `disk` is the directory that containers write
-    /// to, and `checkpoint_bytes` is the free space in the run directory.
+    /// Measures this node's available resources for `needs`. `disk` is the directory that
+    /// containers write to, and `checkpoint_bytes` is the free space in the run directory.
     ///
     /// # Errors
     /// Fails if the memory or file system statistics can't be read.
-    pub fn measure(needs: &TargetRequirements, disk: &Path, checkpoint_bytes: u64) -> io::Result<Self> {
+    pub fn measure(
+        needs: &TargetRequirements,
+        disk: &Path,
+        checkpoint_bytes: u64,
+    ) -> io::Result<Self> {
         let memory = fs::read_to_string("/proc/meminfo")?;
         let huge_page = kibibytes(&memory, "Hugepagesize:");
         Ok(Self {
@@ -117,13 +123,19 @@ impl TargetCapacity {
     }
 }
 
-/// Returns whether `path` exists under `/proc` or `/sys`. Other paths are refused, because the migration's
-/// source node chooses the path and must not be able to probe this node's files.
+/// Returns whether `path` exists under `/proc` or `/sys`. Other paths are refused, because the
+/// migration's source node chooses the path and must not be able to probe this node's files.
 fn kernel_has(path: &Path) -> bool {
     (path.starts_with("/proc") || path.starts_with("/sys"))
         && path.components().all(|part| part != Component::ParentDir)
-        && openat2(CWD, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_MAGICLINKS)
-            .is_ok()
+        && openat2(
+            CWD,
+            path,
+            OFlags::PATH | OFlags::CLOEXEC,
+            Mode::empty(),
+            ResolveFlags::NO_MAGICLINKS,
+        )
+        .is_ok()
 }
 
 /// Returns the free space, in bytes, of the file system that contains `dir`.
@@ -161,7 +173,10 @@ mod tests {
             bits32: None,
             ..PreflightReport::default()
         };
-        TargetRequirements { checkpoint_bytes: 20, ..TargetRequirements::of(&report, &mounts, 50, "4.2.1") }
+        TargetRequirements {
+            checkpoint_bytes: 20,
+            ..TargetRequirements::of(&report, &mounts, 50, "4.2.1")
+        }
     }
 
     fn offer() -> TargetCapacity {
@@ -180,14 +195,21 @@ mod tests {
     fn check(needs: &TargetRequirements, offer: &TargetCapacity, expected: &[&str]) {
         let found: Vec<String> = needs.unmet(offer).iter().map(ToString::to_string).collect();
         assert_eq!(found.len(), expected.len(), "{found:?}");
-        assert!(found.iter().zip(expected).all(|(found, expected)| found.contains(expected)), "{found:?}");
+        assert!(
+            found.iter().zip(expected).all(|(found, expected)| found.contains(expected)),
+            "{found:?}"
+        );
     }
 
     #[test]
     fn unmet_requirements_block() {
         check(&needs(), &offer(), &[]);
         let absent = ["/proc/kcore", "/sys/fs/cgroup/memory"].map(PathBuf::from).into();
-        check(&needs(), &TargetCapacity { absent, ..offer() }, &["/proc/kcore", "/sys/fs/cgroup/memory"]);
+        check(
+            &needs(),
+            &TargetCapacity { absent, ..offer() },
+            &["/proc/kcore", "/sys/fs/cgroup/memory"],
+        );
         check(
             &needs(),
             &TargetCapacity { memory_bytes: 99, ..offer() },

@@ -125,7 +125,10 @@ pub(super) fn check_image(
         Layout::SharedMemory => {
             while image.check_next(&schema::IPC_SHM)? {
                 let is_in_pagemap = image.number(SEGMENT_IS_IN_PAGEMAP)? != 0;
-                require!(is_in_pagemap, "a shared memory segment is in an unsupported legacy format");
+                require!(
+                    is_in_pagemap,
+                    "a shared memory segment is in an unsupported legacy format"
+                );
             }
         }
     }
@@ -147,7 +150,10 @@ fn check_ghost_file(image: &mut EntryReader<'_>) -> Result<(), ImageValidationEr
 fn check_message_queues(image: &mut EntryReader<'_>) -> Result<(), ImageValidationError> {
     while image.check_next(&schema::IPC_MSG_QUEUE)? {
         for _message in 0..image.number(QUEUE_MESSAGE_COUNT)? {
-            require!(image.check_next(&schema::IPC_MSG)?, "a message queue lacks some of its messages");
+            require!(
+                image.check_next(&schema::IPC_MSG)?,
+                "a message queue lacks some of its messages"
+            );
             image.skip(image.number(QUEUED_BYTES)?.next_multiple_of(IPC_ALIGNMENT_BYTES))?;
         }
     }
@@ -180,8 +186,13 @@ impl EntryReader<'_> {
         let length = u64::from(u32::from_le_bytes(length));
 
         self.entry.clear();
-        let read = self.file.by_ref().take(length.min(IMAGE_BYTES_MAX)).read_to_end(&mut self.entry)?;
-        if read as u64 == length { Ok(()) } else { Err(io::Error::other(MalformedMessage::Corrupt)) }
+        let read =
+            self.file.by_ref().take(length.min(IMAGE_BYTES_MAX)).read_to_end(&mut self.entry)?;
+        if read as u64 == length {
+            Ok(())
+        } else {
+            Err(io::Error::other(MalformedMessage::Corrupt))
+        }
     }
 
     /// Returns a 32-bit field of the entry that was read last.

@@ -1,17 +1,19 @@
 //! The CRIU image directory: the allowlist of its files, and reading and rewriting images.
 
-use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use dray_criu::wire::{self, IMAGE_BYTES_MAX, MalformedMessage, RawMessage};
+
 use super::format::{self, Layout};
 use super::{AddedRestriction, ImageValidationError, failed, require};
 
 /// Files that Dray adds to the CRIU image directory. CRIU ignores them.
-const OWN_FILES: [&str; 3] = ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
+const OWN_FILES: [&str; 3] =
+    ["dray.json", crate::manifest::SNAPSHOT_FILE, crate::manifest::CONTENTS_FILE];
 
 /// A CRIU image directory that contains only allowed image types.
 pub(super) struct ImageDir<'a> {
@@ -33,11 +35,17 @@ impl<'a> ImageDir<'a> {
         for entry in fs::read_dir(dir).map_err(failed(dir))? {
             let entry = entry.map_err(failed(dir))?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            require!(entry.file_type().map_err(failed(dir))?.is_file(), "{name:?} is not a regular file");
+            require!(
+                entry.file_type().map_err(failed(dir))?.is_file(),
+                "{name:?} is not a regular file"
+            );
             let image = name
                 .strip_suffix(".img")
                 .and_then(|image| Some((image.to_owned(), Layout::of(kind(image))?)));
-            require!(image.is_some() || OWN_FILES.contains(&&*name), "unsupported CRIU image type {name:?}");
+            require!(
+                image.is_some() || OWN_FILES.contains(&&*name),
+                "unsupported CRIU image type {name:?}"
+            );
             layouts.extend(image);
         }
         Ok(Self { dir, layouts, added_restrictions: BTreeSet::new() })
@@ -63,7 +71,11 @@ impl<'a> ImageDir<'a> {
     }
 
     /// Reads at most `max_bytes` from the start of a CRIU image file. Fails if it is missing.
-    pub(super) fn read_prefix(&self, name: &str, max_bytes: u64) -> Result<Image, ImageValidationError> {
+    pub(super) fn read_prefix(
+        &self,
+        name: &str,
+        max_bytes: u64,
+    ) -> Result<Image, ImageValidationError> {
         require!(self.has(name), "{name}.img is missing");
         let path = self.dir.join(format!("{name}.img"));
         // Large enough to read most images with one syscall.
@@ -85,7 +97,8 @@ impl<'a> ImageDir<'a> {
         File::open(&path).and_then(|file| file.read_exact_at(into, offset)).map_err(failed(&path))
     }
 
-    /// Rewrites a CRIU image file with new entries and records the security restrictions that this adds.
+    /// Rewrites a CRIU image file with new entries and records the security restrictions that this
+    /// adds.
     pub(super) fn rewrite(
         &mut self,
         image: &Image,
@@ -94,12 +107,13 @@ impl<'a> ImageDir<'a> {
     ) -> Result<(), ImageValidationError> {
         self.added_restrictions.extend(reasons);
         let path = self.dir.join(format!("{}.img", image.name));
-        fs::write(&path, [image.split().0, &wire::encode_body(entries)].concat()).map_err(failed(&path))
+        fs::write(&path, [image.split().0, &wire::encode_body(entries)].concat())
+            .map_err(failed(&path))
     }
 
-    /// Strips the cgroup settings from the CRIU images and returns the security restrictions that validation
-    /// added. The container's shim creates the cgroups and has CRIU ignore them, but CRIU would still write
-    /// the dumped cgroup properties, as root, to files that the images name.
+    /// Strips the cgroup settings from the CRIU images and returns the security restrictions that
+    /// validation added. The container's shim creates the cgroups and has CRIU ignore them, but
+    /// CRIU would still write the dumped cgroup properties, as root, to files that the images name.
     pub(super) fn finish(mut self) -> Result<BTreeSet<AddedRestriction>, ImageValidationError> {
         if self.has("cgroup") {
             let image = self.read("cgroup")?;
@@ -114,8 +128,8 @@ impl Image {
         wire::entries(self.split().1)
     }
 
-    /// Returns the first protobuf entry of the CRIU image file. For most image types, it is the only one that
-    /// CRIU reads.
+    /// Returns the first protobuf entry of the CRIU image file. For most image types, it is the
+    /// only one that CRIU reads.
     pub(super) fn first(&self) -> Result<RawMessage<'_>, MalformedMessage> {
         self.entries().next().ok_or(MalformedMessage::Corrupt)?
     }
@@ -130,8 +144,8 @@ fn magic_bytes(name: &str) -> usize {
     if name == "inventory" { 4 } else { 8 }
 }
 
-/// Strips an entry of CRIU's cgroup image (`cgroup.proto`) down to the cgroup set IDs, which threads refer
-/// to.
+/// Strips an entry of CRIU's cgroup image (`cgroup.proto`) down to the cgroup set IDs, which
+/// threads refer to.
 fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, MalformedMessage> {
     const SETS: u32 = 1;
     const SET_NUMBER: u32 = 1;
@@ -148,7 +162,8 @@ fn only_set_ids(cgroups: &RawMessage<'_>) -> Result<RawMessage<'static>, Malform
 
 /// Returns a CRIU image file's type: its name without the numeric suffix.
 fn kind(name: &str) -> &str {
-    let numbered =
-        name.rsplit_once('-').filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));
+    let numbered = name
+        .rsplit_once('-')
+        .filter(|(_, number)| number.bytes().all(|digit| digit.is_ascii_hexdigit()));
     numbered.map_or(name, |(kind, _)| kind)
 }

@@ -1,18 +1,20 @@
-//! Validates that the CRIU images contain only the mounts that this node gives the container, at the right
-//! mount points and with the required flags. Field numbers come from CRIU's `mnt.proto`.
+//! Validates that the CRIU images contain only the mounts that this node gives the container, at
+//! the right mount points and with the required flags. Field numbers come from CRIU's `mnt.proto`.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
+use dray_criu::wire::{MalformedMessage, RawMessage};
 use rustix::fs::{Mode, OFlags, fstatvfs, open};
 
 use super::images::ImageDir;
 use super::paths::{MountContent, MountEntry, MountTree};
-use super::{AddedRestriction, ImageValidationError, KernelMount, RestoreSecurityContext, failed, require};
+use super::{
+    AddedRestriction, ImageValidationError, KernelMount, RestoreSecurityContext, failed, require,
+};
 use crate::manifest::mount_key;
 use crate::spec::RestoreSpec;
-use dray_criu::wire::{MalformedMessage, RawMessage};
 
 const KIND: u32 = 1;
 const ID: u32 = 2;
@@ -23,8 +25,8 @@ const ROOT: u32 = 6;
 const POINT: u32 = 7;
 const SUPERBLOCK_FLAGS: u32 = 17;
 const KEY: u32 = 18;
-/// The protobuf fields of a CRIU mount entry that must be zero: propagation, plugins, the legacy external
-/// key, and the deleted-source flag.
+/// The protobuf fields of a CRIU mount entry that must be zero: propagation, plugins, the legacy
+/// external key, and the deleted-source flag.
 const ZERO_FIELDS: [u32; 6] = [10, 11, 12, 13, 15, 16];
 
 /// CRIU's type codes for the kernel filesystems of which it may mount a fresh instance.
@@ -34,11 +36,11 @@ const TMPFS: u32 = 5;
 /// CRIU's type codes for binfmt_misc and autofs, whose restore does more than mount them.
 const FORBIDDEN_KINDS: [u32; 2] = [4, 18];
 
-/// The mount flags read-only, nosuid, nodev and noexec. These bits are the same in `MS_*`, `ST_*` and
-/// `MOUNT_ATTR_*`.
+/// The mount flags read-only, nosuid, nodev and noexec. These bits are the same in `MS_*`, `ST_*`
+/// and `MOUNT_ATTR_*`.
 const RESTRICTIONS: u64 = 0xf;
-/// Allowed mount flags. CRIU passes the flags to mount(2), where others could turn the call into a bind or
-/// move mount.
+/// Allowed mount flags. CRIU passes the flags to mount(2), where others could turn the call into a
+/// bind or move mount.
 const ALLOWED_FLAGS: u64 = RESTRICTIONS
     | libc::MS_NOATIME
     | libc::MS_NODIRATIME
@@ -53,8 +55,8 @@ const ALLOWED_FLAGS: u64 = RESTRICTIONS
 /// The mount entries of the CRIU images, keyed by mount point. Parents sort before their submounts.
 type MountTable<'a> = BTreeMap<PathBuf, RawMessage<'a>>;
 
-/// Validates the mounts in the CRIU images, adds missing masked and read-only paths, and returns the
-/// container's mount tree.
+/// Validates the mounts in the CRIU images, adds missing masked and read-only paths, and returns
+/// the container's mount tree.
 pub(super) fn validate(
     images: &mut ImageDir<'_>,
     spec: &RestoreSpec,
@@ -69,7 +71,10 @@ pub(super) fn validate(
         let is_known = source(spec, &point).is_some()
             || security.kernel_mounts.contains_key(&point)
             || security.read_only_paths.contains(&point);
-        require!(is_known, "the mount at {point:?} is not configured for the container on this node");
+        require!(
+            is_known,
+            "the mount at {point:?} is not configured for the container on this node"
+        );
         require!(table.insert(point.clone(), entry).is_none(), "duplicate mount at {point:?}");
     }
     let covered = add_protective_mounts(&mut table, spec, security)?;
@@ -87,7 +92,8 @@ pub(super) fn validate(
     Ok(tree)
 }
 
-/// Adds the mounts that this node requires for masked and read-only paths, if the CRIU images lack them.
+/// Adds the mounts that this node requires for masked and read-only paths, if the CRIU images lack
+/// them.
 fn add_protective_mounts(
     table: &mut MountTable<'_>,
     spec: &RestoreSpec,
@@ -122,7 +128,9 @@ fn add_protective_mounts(
 /// Returns a number that no mount uses in `field` or as its parent ID.
 fn unused_number(table: &MountTable<'_>, field: u32) -> Option<u32> {
     (1..u32::MAX).find(|number| {
-        table.values().all(|entry| ![entry.number(field), entry.number(PARENT)].contains(&Ok(*number)))
+        table
+            .values()
+            .all(|entry| ![entry.number(field), entry.number(PARENT)].contains(&Ok(*number)))
     })
 }
 
@@ -139,21 +147,28 @@ fn check_mount(
         && ZERO_FIELDS.iter().all(|field| entry.number(*field) == Ok(0))
         && !FORBIDDEN_KINDS.contains(&entry.number(KIND)?);
     require!(is_plain, "the mount at {point:?} has options that are not allowed in containers");
-    let (is_ours, content, restrictions) = match (source(spec, point), security.kernel_mounts.get(point)) {
-        (Some(source), _) if point == "/" => {
-            let (root, restrictions) = open_source(source)?;
-            let read_only = if security.read_only_root { libc::MS_RDONLY } else { 0 };
-            (!entry.has(KEY), MountContent::Files(root), restrictions | read_only)
-        }
-        (Some(source), _) => {
-            let (root, restrictions) = open_source(source)?;
-            (entry.bytes(KEY) == Ok(mount_key(point).as_bytes()), MountContent::Files(root), restrictions)
-        }
-        (None, Some(wanted)) => {
-            (is_fresh_instance(table, point, wanted)?, MountContent::Kernel, wanted.attributes)
-        }
-        (None, None) => (is_bound_to_itself(table, point)?, MountContent::Kernel, libc::MS_RDONLY),
-    };
+    let (is_ours, content, restrictions) =
+        match (source(spec, point), security.kernel_mounts.get(point)) {
+            (Some(source), _) if point == "/" => {
+                let (root, restrictions) = open_source(source)?;
+                let read_only = if security.read_only_root { libc::MS_RDONLY } else { 0 };
+                (!entry.has(KEY), MountContent::Files(root), restrictions | read_only)
+            }
+            (Some(source), _) => {
+                let (root, restrictions) = open_source(source)?;
+                (
+                    entry.bytes(KEY) == Ok(mount_key(point).as_bytes()),
+                    MountContent::Files(root),
+                    restrictions,
+                )
+            }
+            (None, Some(wanted)) => {
+                (is_fresh_instance(table, point, wanted)?, MountContent::Kernel, wanted.attributes)
+            }
+            (None, None) => {
+                (is_bound_to_itself(table, point)?, MountContent::Kernel, libc::MS_RDONLY)
+            }
+        };
     require!(is_ours, "the mount at {point:?} does not match the one configured on this node");
     require!(
         restrictions & RESTRICTIONS & !flags == 0,
@@ -162,8 +177,8 @@ fn check_mount(
     Ok(content)
 }
 
-/// Returns whether CRIU will mount a fresh instance of the `wanted` filesystem. If a mount elsewhere has the
-/// same device, CRIU bind-mounts that instead.
+/// Returns whether CRIU will mount a fresh instance of the `wanted` filesystem. If a mount
+/// elsewhere has the same device, CRIU bind-mounts that instead.
 fn is_fresh_instance(
     table: &MountTable<'_>,
     point: &Path,
@@ -171,8 +186,9 @@ fn is_fresh_instance(
 ) -> Result<bool, MalformedMessage> {
     let entry = &table[point];
     let device = entry.number(DEVICE)?;
-    let mut same_device =
-        table.iter().filter(|(_, other)| other.number(DEVICE).ok().is_none_or(|other| other == device));
+    let mut same_device = table
+        .iter()
+        .filter(|(_, other)| other.number(DEVICE).ok().is_none_or(|other| other == device));
     Ok(KERNEL_KINDS.contains(&(&wanted.kind, entry.number(KIND)?))
         && entry.bytes(ROOT)? == b"/"
         && same_device.all(|(at, other)| at.starts_with(point) && !other.has(KEY)))
@@ -190,13 +206,16 @@ fn is_bound_to_itself(table: &MountTable<'_>, point: &Path) -> Result<bool, Malf
         && entry.path(ROOT)? == within)
 }
 
-/// Returns the nearest ancestor mount of `point`, and the path of `point` within that mount's filesystem.
+/// Returns the nearest ancestor mount of `point`, and the path of `point` within that mount's
+/// filesystem.
 fn parent<'t, 'a>(
     table: &'t MountTable<'a>,
     point: &Path,
 ) -> Result<(&'t RawMessage<'a>, PathBuf), MalformedMessage> {
-    let found =
-        point.ancestors().skip(1).find_map(|above| table.get(above).zip(point.strip_prefix(above).ok()));
+    let found = point
+        .ancestors()
+        .skip(1)
+        .find_map(|above| table.get(above).zip(point.strip_prefix(above).ok()));
     let (parent, rest) = found.ok_or(MalformedMessage::Field(POINT))?;
     Ok((parent, parent.path(ROOT)?.join(rest)))
 }
@@ -212,7 +231,8 @@ fn source<'s>(spec: &'s RestoreSpec, point: &Path) -> Option<&'s Path> {
 
 /// Opens a mount source on the host and returns it with its ro, nosuid, nodev and noexec flags.
 fn open_source(source: &Path) -> Result<(OwnedFd, u64), ImageValidationError> {
-    let root = open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(failed(source))?;
+    let root =
+        open(source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(failed(source))?;
     let flags = fstatvfs(&root).map_err(failed(source))?.f_flag.bits();
     Ok((root, flags & RESTRICTIONS))
 }

@@ -1,18 +1,19 @@
-//! Validates that all processes are restored into the container's namespaces, with the UID and GID maps that
-//! this node assigns.
+//! Validates that all processes are restored into the container's namespaces, with the UID and GID
+//! maps that this node assigns.
 //!
-//! The CRIU images give each namespace an ID, and `inventory.img` holds the IDs of the dumping CRIU's own
-//! namespaces. If the container's init has the same ID as CRIU for a namespace, it stays in the restoring
-//! CRIU's namespace, which is the host's. Field numbers come from CRIU's `inventory.proto`, `core.proto` and
-//! `userns.proto`.
+//! The CRIU images give each namespace an ID, and `inventory.img` holds the IDs of the dumping
+//! CRIU's own namespaces. If the container's init has the same ID as CRIU for a namespace, it stays
+//! in the restoring CRIU's namespace, which is the host's. Field numbers come from CRIU's
+//! `inventory.proto`, `core.proto` and `userns.proto`.
 
 use std::collections::BTreeSet;
+
+use dray_criu::SharedNamespaces;
+use dray_criu::wire::{MalformedMessage, RawMessage};
 
 use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{ImageValidationError, require};
-use dray_criu::SharedNamespaces;
-use dray_criu::wire::{MalformedMessage, RawMessage};
 
 const INVENTORY_VERSION: u32 = 1;
 const INVENTORY_IDS: u32 = 3;
@@ -20,8 +21,8 @@ const INVENTORY_NAMES_BY_ID: u32 = 4;
 const INVENTORY_NETWORK_LOCK: u32 = 11;
 const INVENTORY_PLUGINS: u32 = 12;
 
-/// Required field values in CRIU's `inventory.img`, as (field number, value). Other values would make CRIU
-/// read different bytes or image files than were validated, or run iptables.
+/// Required field values in CRIU's `inventory.img`, as (field number, value). Other values would
+/// make CRIU read different bytes or image files than were validated, or run iptables.
 const REQUIRED_INVENTORY: [(u32, u32); 3] =
     [(INVENTORY_VERSION, 2), (INVENTORY_NAMES_BY_ID, 1), (INVENTORY_NETWORK_LOCK, 2)];
 
@@ -29,8 +30,8 @@ const PID: u32 = 5;
 const NETWORK: u32 = 6;
 const MOUNT: u32 = 9;
 const USER: u32 = 10;
-/// Protobuf field numbers and names of the namespaces that are validated in the CRIU images. The cgroup
-/// namespace is omitted: the container inherits the one that its shim created for CRIU.
+/// Protobuf field numbers and names of the namespaces that are validated in the CRIU images. The
+/// cgroup namespace is omitted: the container inherits the one that its shim created for CRIU.
 const NAMESPACES: [(u32, &str); 7] = [
     (PID, "pid"),
     (NETWORK, "network"),
@@ -44,7 +45,8 @@ const NAMESPACES: [(u32, &str); 7] = [
 /// Protobuf field numbers of the UID map and the GID map in CRIU's `userns.proto`.
 const ID_MAPS: [u32; 2] = [1, 2];
 
-/// Validates the namespaces of all processes in the CRIU images and returns the ID of the mount namespace.
+/// Validates the namespaces of all processes in the CRIU images and returns the ID of the mount
+/// namespace.
 pub(super) fn validate(
     images: &mut ImageDir<'_>,
     shares: Option<SharedNamespaces>,
@@ -58,13 +60,14 @@ pub(super) fn validate(
     let own = own.first()?;
     check_inventory(&inventory)?;
     check_own_namespaces(&own, &inventory.message(INVENTORY_IDS)?, shares)?;
-    // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns` image for
-    // it.
+    // CRIU creates a PID namespace only for PID 1, and joins an existing one if there is a `pidns`
+    // image for it.
     let shares_pids = shares == Some(SharedNamespaces::Processes);
     let enters = images.has(&format!("pidns-{}", own.number(PID)?));
     require!(
         enters == shares_pids && (first.pid != 1) == shares_pids,
-        "the PID namespace in the CRIU images does not match the container's shareProcessNamespace setting"
+        "the PID namespace in the CRIU images does not match the container's \
+         shareProcessNamespace setting"
     );
     for process in others.iter() {
         check_same(images, process, &own)?;
@@ -80,7 +83,8 @@ fn check_inventory(inventory: &RawMessage<'_>) -> Result<(), ImageValidationErro
             "the checkpoint was dumped with CRIU options that Dray does not use"
         );
     }
-    let has_plugins = inventory.has(INVENTORY_PLUGINS) && !inventory.bytes(INVENTORY_PLUGINS)?.is_empty();
+    let has_plugins =
+        inventory.has(INVENTORY_PLUGINS) && !inventory.bytes(INVENTORY_PLUGINS)?.is_empty();
     require!(!has_plugins, "the checkpoint requires a CRIU plugin, which is unsupported");
     Ok(())
 }
@@ -93,9 +97,12 @@ fn check_own_namespaces(
     for (field, name) in NAMESPACES {
         let is_new = own.has(field) && own.number(field)? != of_criu.number(field)?;
         if field == NETWORK && shares.is_some() {
-            // The shim joins the process to the task's network namespace when CRIU creates the user namespace
-            // (`criu::join`).
-            require!(own.has(field) && !is_new, "the container is not in its task's network namespace");
+            // The shim joins the process to the task's network namespace when CRIU creates the user
+            // namespace (`criu::join`).
+            require!(
+                own.has(field) && !is_new,
+                "the container is not in its task's network namespace"
+            );
         } else {
             require!(is_new, "the container has no {name} namespace of its own");
         }
@@ -130,11 +137,15 @@ fn check_id_maps(
     let maps = image.first()?;
     let found = [extents(&maps, ID_MAPS[0])?, extents(&maps, ID_MAPS[1])?];
     let is_assigned = found.iter().all(|map| map.iter().eq(BTreeSet::from_iter(assigned)));
-    require!(is_assigned, "the container's UID or GID map differs from the one assigned by this node");
+    require!(
+        is_assigned,
+        "the container's UID or GID map differs from the one assigned by this node"
+    );
     Ok(())
 }
 
 fn extents(maps: &RawMessage<'_>, map: u32) -> Result<BTreeSet<[u32; 3]>, MalformedMessage> {
-    let numbers = |extent: RawMessage<'_>| Ok([extent.number(1)?, extent.number(2)?, extent.number(3)?]);
+    let numbers =
+        |extent: RawMessage<'_>| Ok([extent.number(1)?, extent.number(2)?, extent.number(3)?]);
     maps.messages(map).map(|extent| numbers(extent?)).collect()
 }

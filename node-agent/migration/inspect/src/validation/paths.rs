@@ -1,9 +1,9 @@
 //! Validates that a path in the CRIU images resolves to a file inside the container.
 //!
-//! CRIU opens, creates and removes files by path and follows symlinks. An absolute symlink resolves against
-//! CRIU's own root, and the magic links in `/proc` lead to CRIU's descriptors and to other processes. Paths
-//! in a genuine dump come from the kernel and contain no symlinks. Only the path of a deleted file can pass
-//! through a symlink, one that the task created later.
+//! CRIU opens, creates and removes files by path and follows symlinks. An absolute symlink resolves
+//! against CRIU's own root, and the magic links in `/proc` lead to CRIU's descriptors and to other
+//! processes. Paths in a genuine dump come from the kernel and contain no symlinks. Only the path
+//! of a deleted file can pass through a symlink, one that the task created later.
 
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
@@ -15,8 +15,8 @@ use rustix::io::Errno;
 
 use super::{ImageValidationError, failed, require};
 
-/// Suffix with which CRIU temporarily renames a file that occupies the path of a deleted Unix socket. That
-/// file may be a symlink.
+/// Suffix with which CRIU temporarily renames a file that occupies the path of a deleted Unix
+/// socket. That file may be a symlink.
 const GHOST_SOCKET_SUFFIX: &[u8] = b".criu-sk-ghost";
 
 /// Maximum number of symlinks that the kernel follows when resolving a path.
@@ -48,39 +48,52 @@ pub(super) enum FinalSymlink {
 }
 
 impl MountTree {
-    /// Adds a mount to the container's mount tree. It must sit on top of whatever is mounted at its path,
-    /// because a masking mount that is itself covered by `/proc` would hide nothing.
-    pub(super) fn mount(&mut self, mount: MountEntry, parent: u32) -> Result<(), ImageValidationError> {
+    /// Adds a mount to the container's mount tree. It must sit on top of whatever is mounted at its
+    /// path, because a masking mount that is itself covered by `/proc` would hide nothing.
+    pub(super) fn mount(
+        &mut self,
+        mount: MountEntry,
+        parent: u32,
+    ) -> Result<(), ImageValidationError> {
         let point = &mount.point;
-        let is_on_top = point.as_os_str() == "/" || self.check(point, FinalSymlink::Followed)?.id == parent;
+        let is_on_top =
+            point.as_os_str() == "/" || self.check(point, FinalSymlink::Followed)?.id == parent;
         let is_unique = self.0.iter().all(|other| other.id != mount.id);
-        require!(is_on_top && is_unique, "the mount at {point:?} has the wrong parent or a duplicate ID");
+        require!(
+            is_on_top && is_unique,
+            "the mount at {point:?} has the wrong parent or a duplicate ID"
+        );
         self.0.push(mount);
         Ok(())
     }
 
-    /// Validates that a path from the CRIU images stays inside the container, and returns the mount that
-    /// contains it. The file need not exist.
+    /// Validates that a path from the CRIU images stays inside the container, and returns the mount
+    /// that contains it. The file need not exist.
     pub(super) fn check(
         &self,
         path: &Path,
         final_symlink: FinalSymlink,
     ) -> Result<&MountEntry, ImageValidationError> {
         let bytes = path.as_os_str().as_bytes();
-        let found =
-            self.0.iter().rev().find_map(|mount| Some((mount, strip_mount_point(bytes, &mount.point)?)));
+        let found = self
+            .0
+            .iter()
+            .rev()
+            .find_map(|mount| Some((mount, strip_mount_point(bytes, &mount.point)?)));
         let Some((mount, rest)) = found.filter(|_| is_normalized(bytes)) else {
             return Err(ImageValidationError::Forbidden(format!(
                 "{path:?} is not a normalized absolute path in the container"
             )));
         };
         let has_link = match &mount.content {
-            MountContent::Files(root) => has_symlink(root, rest, final_symlink).map_err(failed(path))?,
+            MountContent::Files(root) => {
+                has_symlink(root, rest, final_symlink).map_err(failed(path))?
+            }
             MountContent::Kernel => has_magic_link(rest),
         };
         require!(!has_link, "the container uses {path:?}, which now resolves through a symlink");
-        // The kernel checks access to these files only at open, and CRIU opens them with all capabilities.
-        // The process they expose may have become root since the original open.
+        // The kernel checks access to these files only at open, and CRIU opens them with all
+        // capabilities. The process they expose may have become root since the original open.
         let shows_memory = matches!(mount.content, MountContent::Kernel)
             && ["mem", "environ"].iter().any(|name| path.ends_with(name));
         require!(
@@ -90,9 +103,9 @@ impl MountTree {
         Ok(mount)
     }
 
-    /// Validates the path of a Unix socket, which CRIU unlinks and binds as the container's `root`. The
-    /// application chose the path, so it may contain symlinks such as `/var/run`. But a non-root user's
-    /// symlink must lead to a directory owned by that user.
+    /// Validates the path of a Unix socket, which CRIU unlinks and binds as the container's `root`.
+    /// The application chose the path, so it may contain symlinks such as `/var/run`. But a
+    /// non-root user's symlink must lead to a directory owned by that user.
     pub(super) fn check_socket(&self, path: &Path, root: u32) -> Result<(), ImageValidationError> {
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
         let mut left = names(path.parent().unwrap_or(path));
@@ -115,21 +128,27 @@ impl MountTree {
             }
         }
         let owner = self.owner_and_target(&dir)?.map(|found| found.0);
-        let is_theirs = symlink_owners.into_iter().all(|linker| linker == root || Some(linker) == owner);
+        let is_theirs =
+            symlink_owners.into_iter().all(|linker| linker == root || Some(linker) == owner);
         require!(
             is_theirs,
-            "a non-root user's symlink redirects socket {path:?} to {dir:?}, which that user does not own"
+            "a non-root user's symlink redirects socket {path:?} to {dir:?}, which that user does \
+             not own"
         );
         Ok(())
     }
 
     /// Returns the owner of an existing file and, if it is a symlink, its target.
-    fn owner_and_target(&self, path: &Path) -> Result<Option<(u32, Option<PathBuf>)>, ImageValidationError> {
+    fn owner_and_target(
+        &self,
+        path: &Path,
+    ) -> Result<Option<(u32, Option<PathBuf>)>, ImageValidationError> {
         let mount = self.check(path, FinalSymlink::NotFollowed)?;
         let MountContent::Files(root) = &mount.content else { return Ok(None) };
         let rest = strip_mount_point(path.as_os_str().as_bytes(), &mount.point).unwrap_or_default();
-        let target =
-            readlinkat(root, rest, []).ok().map(|target| OsStr::from_bytes(target.as_bytes()).into());
+        let target = readlinkat(root, rest, [])
+            .ok()
+            .map(|target| OsStr::from_bytes(target.as_bytes()).into());
         Ok(statat(root, rest, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH)
             .ok()
             .map(|stat| (stat.st_uid, target)))
@@ -144,14 +163,22 @@ fn strip_mount_point<'p>(path: &'p [u8], point: &Path) -> Option<&'p [u8]> {
 }
 
 fn is_normalized(path: &[u8]) -> bool {
-    let is_name = |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.ends_with(GHOST_SOCKET_SUFFIX);
-    path == b"/" || path.strip_prefix(b"/").is_some_and(|rest| rest.split(|byte| *byte == b'/').all(is_name))
+    let is_name =
+        |name: &[u8]| !matches!(name, b"" | b"." | b"..") && !name.ends_with(GHOST_SOCKET_SUFFIX);
+    path == b"/"
+        || path.strip_prefix(b"/").is_some_and(|rest| rest.split(|byte| *byte == b'/').all(is_name))
 }
 
 fn has_symlink(root: &OwnedFd, path: &[u8], final_symlink: FinalSymlink) -> Result<bool, Errno> {
-    let last = if final_symlink == FinalSymlink::Followed { OFlags::empty() } else { OFlags::NOFOLLOW };
-    match openat2(root, path, OFlags::PATH | OFlags::CLOEXEC | last, Mode::empty(), ResolveFlags::NO_SYMLINKS)
-    {
+    let last =
+        if final_symlink == FinalSymlink::Followed { OFlags::empty() } else { OFlags::NOFOLLOW };
+    match openat2(
+        root,
+        path,
+        OFlags::PATH | OFlags::CLOEXEC | last,
+        Mode::empty(),
+        ResolveFlags::NO_SYMLINKS,
+    ) {
         Ok(_) | Err(Errno::NOENT | Errno::NOTDIR) => Ok(false),
         Err(Errno::LOOP) => Ok(true),
         Err(errno) => Err(errno),
@@ -163,8 +190,9 @@ fn has_symlink(root: &OwnedFd, path: &[u8], final_symlink: FinalSymlink) -> Resu
 fn has_magic_link(path: &[u8]) -> bool {
     let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
     let is_process = names[0].ends_with(b"self") || names[0].iter().all(u8::is_ascii_digit);
-    let is_link =
-        |pair: &[&[u8]]| matches!(pair, [b"fd" | b"map_files" | b"ns", _] | [_, b"root" | b"cwd" | b"exe"]);
+    let is_link = |pair: &[&[u8]]| {
+        matches!(pair, [b"fd" | b"map_files" | b"ns", _] | [_, b"root" | b"cwd" | b"exe"])
+    };
     is_process && names.windows(2).any(is_link)
 }
 
@@ -179,15 +207,22 @@ mod tests {
         let content = MountContent::Files(std::fs::File::open(dir.path()).unwrap().into());
         let mut tree = MountTree::default();
         tree.mount(MountEntry { id: 1, point: "/".into(), content }, 0).unwrap();
-        tree.mount(MountEntry { id: 2, point: "/proc".into(), content: MountContent::Kernel }, 1).unwrap();
+        tree.mount(MountEntry { id: 2, point: "/proc".into(), content: MountContent::Kernel }, 1)
+            .unwrap();
         let passes = |path: &str| tree.check(path.as_ref(), FinalSymlink::Followed).is_ok();
         for good in ["/", "/gone/x", "/proc", "/proc/1/fd", "/proc/1/task/1/stat", "/root"] {
             assert!(passes(good), "{good}");
         }
-        let links =
-            ["/process", "/process/x", "/proc/self/fd/9", "/proc/1/task/1/root/etc", "/proc/1/ns/pid"];
-        for bad in
-            ["", "x/etc", "//etc", "/a/../..", "/./proc/1/cwd", "/a.criu-sk-ghost/b"].iter().chain(&links)
+        let links = [
+            "/process",
+            "/process/x",
+            "/proc/self/fd/9",
+            "/proc/1/task/1/root/etc",
+            "/proc/1/ns/pid",
+        ];
+        for bad in ["", "x/etc", "//etc", "/a/../..", "/./proc/1/cwd", "/a.criu-sk-ghost/b"]
+            .iter()
+            .chain(&links)
         {
             assert!(!passes(bad), "{bad}");
         }

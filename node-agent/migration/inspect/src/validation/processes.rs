@@ -1,13 +1,14 @@
-//! Validates the UIDs, GIDs, capabilities and rlimits of every thread in the CRIU images. Field numbers come
-//! from CRIU's `pstree.proto`, `core.proto` and `creds.proto`.
+//! Validates the UIDs, GIDs, capabilities and rlimits of every thread in the CRIU images. Field
+//! numbers come from CRIU's `pstree.proto`, `core.proto` and `creds.proto`.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use super::images::ImageDir;
-use super::{ImageValidationError, RestoreSecurityContext, require};
 use dray_criu::registers::{CORE_REGISTERS, FPU_XSAVE, REGISTERS_FPU};
 use dray_criu::wire::RawMessage;
+
+use super::images::ImageDir;
+use super::{ImageValidationError, RestoreSecurityContext, require};
 
 const TREE_PID: u32 = 1;
 const TREE_PARENT: u32 = 2;
@@ -24,8 +25,8 @@ const XSAVE_AVX_512: [u32; 3] = [5, 6, 7];
 
 const TASK_STATE: u32 = 1;
 const TASK_LIMITS: u32 = 8;
-/// Protobuf field numbers of the legacy per-process seccomp mode and filter in CRIU's `core.proto`. CRIU
-/// prefers them over the per-thread fields.
+/// Protobuf field numbers of the legacy per-process seccomp mode and filter in CRIU's `core.proto`.
+/// CRIU prefers them over the per-thread fields.
 const TASK_OLD_SECCOMP: [u32; 2] = [11, 12];
 const LIMITS_EACH: u32 = 1;
 const LIMIT_HARD: u32 = 2;
@@ -39,8 +40,8 @@ const RSEQ_ADDRESS: u32 = 1;
 const CREDENTIALS_IDS: RangeInclusive<u32> = 1..=8;
 const CREDENTIALS_GROUPS: u32 = 14;
 const CREDENTIALS_NO_NEW_PRIVILEGES: u32 = 18;
-/// Protobuf field numbers, in CRIU's `creds.proto`, of the inheritable, permitted, effective, bounding and
-/// ambient capability sets, each a list of 32-bit words.
+/// Protobuf field numbers, in CRIU's `creds.proto`, of the inheritable, permitted, effective,
+/// bounding and ambient capability sets, each a list of 32-bit words.
 const CREDENTIALS_CAPABILITIES: [u32; 5] = [9, 10, 11, 12, 19];
 
 /// CRIU's task state for a zombie process.
@@ -82,7 +83,10 @@ pub(super) fn validate(
         let is_in_tree = (entry.number(TREE_PARENT)? == 0) == processes.is_empty()
             && numbers.first() == Some(&pid)
             && numbers.iter().all(|number| seen.insert(*number));
-        require!(is_in_tree, "process {pid} has an invalid parent or thread list in the process tree");
+        require!(
+            is_in_tree,
+            "process {pid} has an invalid parent or thread list in the process tree"
+        );
         for number in &numbers[1..] {
             threads.extend(validate_thread(images, security, pid, *number)?);
         }
@@ -108,14 +112,17 @@ fn validate_thread(
         check_task(&task, security, pid)?;
     }
     check_registers(&core, pid)?;
-    let instruction_pointer =
-        core.message(CORE_REGISTERS)?.message(REGISTERS_GENERAL)?.long(GENERAL_INSTRUCTION_POINTER)?;
+    let instruction_pointer = core
+        .message(CORE_REGISTERS)?
+        .message(REGISTERS_GENERAL)?
+        .long(GENERAL_INSTRUCTION_POINTER)?;
     let thread = core.message(CORE_THREAD)?;
     let seccomp_mode = thread.number(THREAD_SECCOMP_MODE)?;
     let first_filter = thread.number(THREAD_SECCOMP_FILTER)?;
     // CRIU registers the area while the thread has all capabilities and no filter.
-    let rseq =
-        thread.messages(THREAD_RSEQ).try_fold(0, |all, area| area?.long(RSEQ_ADDRESS).map(|at| all | at))?;
+    let rseq = thread
+        .messages(THREAD_RSEQ)
+        .try_fold(0, |all, area| area?.long(RSEQ_ADDRESS).map(|at| all | at))?;
     require!(
         rseq == 0 || security.allows_rseq,
         "process {pid} uses rseq, which needs `securityContext.allowRseq`"
@@ -124,8 +131,8 @@ fn validate_thread(
     Ok(Some(DumpedThread { seccomp_mode, first_filter, instruction_pointer }))
 }
 
-/// Rejects a thread with values in registers that this CPU lacks. CRIU would drop them, and the program, which has
-/// ignored its CPU baseline, would crash.
+/// Rejects a thread with values in registers that this CPU lacks. CRIU would drop them, and the
+/// program, which has ignored its CPU baseline, would crash.
 fn check_registers(core: &RawMessage<'_>, pid: u32) -> Result<(), ImageValidationError> {
     let sets: [(_, _, &[u32]); 2] = [
         ("AVX", is_x86_feature_detected!("avx"), &XSAVE_AVX),
@@ -137,7 +144,8 @@ fn check_registers(core: &RawMessage<'_>, pid: u32) -> Result<(), ImageValidatio
         let xsave = fpu.messages(FPU_XSAVE).next().transpose()?.unwrap_or_default();
         require!(
             !fields.iter().any(|field| xsave.has_nonzero(*field)),
-            "process {pid} uses {name}, which this node's CPU lacks: set `cpuBaseline: native`, so that such nodes aren't chosen"
+            "process {pid} uses {name}, which this node's CPU lacks: set `cpuBaseline: native`, \
+             so that such nodes aren't chosen"
         );
     }
     Ok(())
@@ -169,13 +177,21 @@ fn check_credentials(
 ) -> Result<(), ImageValidationError> {
     for field in CREDENTIALS_IDS.chain([CREDENTIALS_GROUPS]) {
         for id in credentials.numbers(field)? {
-            let is_mapped = security.ids.iter().any(|[first, _, count]| id >= *first && id - first < *count);
-            require!(is_mapped, "process {pid} has UID or GID {id}, which is not mapped in the container");
+            let is_mapped =
+                security.ids.iter().any(|[first, _, count]| id >= *first && id - first < *count);
+            require!(
+                is_mapped,
+                "process {pid} has UID or GID {id}, which is not mapped in the container"
+            );
         }
     }
     for set in CREDENTIALS_CAPABILITIES {
         // Like CRIU, ignore all but the first two words.
-        let bits = credentials.numbers(set)?.iter().rev().fold(0, |high, low| high << 32 | u64::from(*low));
+        let bits = credentials
+            .numbers(set)?
+            .iter()
+            .rev()
+            .fold(0, |high, low| high << 32 | u64::from(*low));
         let more = bits & !security.capabilities;
         require!(
             more == 0,
@@ -184,6 +200,9 @@ fn check_credentials(
         );
     }
     let has_flag = credentials.number(CREDENTIALS_NO_NEW_PRIVILEGES)? == 1;
-    require!(has_flag || !security.no_new_privileges, "process {pid} lacks the required no_new_privs flag");
+    require!(
+        has_flag || !security.no_new_privileges,
+        "process {pid} lacks the required no_new_privs flag"
+    );
     Ok(())
 }

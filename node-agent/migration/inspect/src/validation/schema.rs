@@ -50,8 +50,11 @@ pub(super) const CORE: Schema = message("core_entry", 1..=5).nested(&[
     (4, TASK_KOBJ_IDS),
     (5, THREAD_CORE),
 ]);
-const THREAD_INFO_X86: Schema =
-    message("thread_info_x86", 1..=4).nested(&[(2, USER_X86_REGS), (3, USER_X86_FPREGS), (4, USER_DESC_T)]);
+const THREAD_INFO_X86: Schema = message("thread_info_x86", 1..=4).nested(&[
+    (2, USER_X86_REGS),
+    (3, USER_X86_FPREGS),
+    (4, USER_DESC_T),
+]);
 const USER_X86_REGS: Schema = message("user_x86_regs_entry", 1..=28);
 const USER_X86_FPREGS: Schema =
     message("user_x86_fpregs_entry", 1..=13).except(&[12]).nested(&[(13, USER_X86_XSAVE)]);
@@ -64,8 +67,12 @@ const TASK_CORE: Schema = message("task_core_entry", 1..=22).except(&[16, 17, 19
     (10, SIGNAL_QUEUE),
     (15, SA),
 ]);
-const TASK_TIMERS: Schema =
-    message("task_timers_entry", 1..=4).nested(&[(1, ITIMER), (2, ITIMER), (3, ITIMER), (4, POSIX_TIMER)]);
+const TASK_TIMERS: Schema = message("task_timers_entry", 1..=4).nested(&[
+    (1, ITIMER),
+    (2, ITIMER),
+    (3, ITIMER),
+    (4, POSIX_TIMER),
+]);
 const ITIMER: Schema = message("itimer_entry", 1..=4);
 const POSIX_TIMER: Schema = message("posix_timer_entry", 1..=11);
 const TASK_RLIMITS: Schema = message("task_rlimits_entry", 1..=1).nested(&[(1, RLIMIT)]);
@@ -102,7 +109,8 @@ pub(super) const USERNS: Schema =
     message("userns_entry", 1..=2).nested(&[(1, UID_GID_EXTENT), (2, UID_GID_EXTENT)]);
 const UID_GID_EXTENT: Schema = message("uid_gid_extent", 1..=3);
 pub(super) const PIDNS: Schema = message("pidns_entry", 1..=1);
-pub(super) const TIMENS: Schema = message("timens_entry", 1..=2).nested(&[(1, TIMESPEC), (2, TIMESPEC)]);
+pub(super) const TIMENS: Schema =
+    message("timens_entry", 1..=2).nested(&[(1, TIMESPEC), (2, TIMESPEC)]);
 const TIMESPEC: Schema = message("timespec", 1..=2);
 pub(super) const UTSNS: Schema = message("utsns_entry", 1..=2);
 pub(super) const MNT: Schema = message("mnt_entry", 1..=18);
@@ -138,8 +146,12 @@ pub(super) const FILE: Schema = message("file_entry", 1..=22).except(&[11, 14, 1
 ]);
 const REG_FILE: Schema = message("reg_file_entry", 1..=14).except(&[4]).nested(&[(5, FOWN)]);
 const FOWN: Schema = message("fown_entry", 1..=5);
-const INET_SK: Schema =
-    message("inet_sk_entry", 1..=20).nested(&[(13, FOWN), (14, SK_OPTS), (16, IP_OPTS), (20, TCP_OPTS)]);
+const INET_SK: Schema = message("inet_sk_entry", 1..=20).nested(&[
+    (13, FOWN),
+    (14, SK_OPTS),
+    (16, IP_OPTS),
+    (20, TCP_OPTS),
+]);
 const SK_OPTS: Schema = message("sk_opts_entry", 1..=25);
 const IP_OPTS: Schema = message("ip_opts_entry", 1..=7).except(&[2, 3]).nested(&[(4, IP_OPTS_RAW)]);
 const IP_OPTS_RAW: Schema = message("ip_opts_raw_entry", 1..=4);
@@ -186,11 +198,16 @@ const TIMEVAL: Schema = message("timeval", 1..=2);
 pub(super) const GHOST_CHUNK: Schema = message("ghost_chunk_entry", 1..=2);
 pub(super) const MEMFD_INODE: Schema = message("memfd_inode_entry", 1..=9);
 pub(super) const PIPE_DATA: Schema = message("pipe_data_entry", 1..=3);
-pub(super) const SK_PACKET: Schema = message("sk_packet_entry", 1..=4).except(&[3]).nested(&[(4, SCM)]);
+pub(super) const SK_PACKET: Schema =
+    message("sk_packet_entry", 1..=4).except(&[3]).nested(&[(4, SCM)]);
 const SCM: Schema = message("scm_entry", 1..=2);
 pub(super) const TCP_STREAM: Schema = message("tcp_stream_entry", 1..=17);
-pub(super) const TTY_INFO: Schema =
-    message("tty_info_entry", 1..=15).nested(&[(9, TERMIOS), (10, TERMIOS), (11, WINSIZE), (12, TTY_PTY)]);
+pub(super) const TTY_INFO: Schema = message("tty_info_entry", 1..=15).nested(&[
+    (9, TERMIOS),
+    (10, TERMIOS),
+    (11, WINSIZE),
+    (12, TTY_PTY),
+]);
 const TERMIOS: Schema = message("termios_entry", 1..=8);
 const WINSIZE: Schema = message("winsize_entry", 1..=4);
 const TTY_PTY: Schema = message("tty_pty_entry", 1..=1);

@@ -1,17 +1,18 @@
 //! Ensures that every restored thread gets this node's seccomp filters.
 //!
-//! The kernel runs all of a thread's filters and applies the strictest result, so additional filters are
-//! harmless, whether they come from another node, the application or an attacker. If one of this node's
-//! filters is missing, it is inserted as the oldest. When two filters return an errno, the kernel uses the
-//! newer filter's, so syscalls that were already denied fail as before.
+//! The kernel runs all of a thread's filters and applies the strictest result, so additional
+//! filters are harmless, whether they come from another node, the application or an attacker. If
+//! one of this node's filters is missing, it is inserted as the oldest. When two filters return an
+//! errno, the kernel uses the newer filter's, so syscalls that were already denied fail as before.
 //!
-//! CRIU's `seccomp.proto` is a single list of all filters. Each entry points to the filter installed after
-//! it.
+//! CRIU's `seccomp.proto` is a single list of all filters. Each entry points to the filter
+//! installed after it.
+
+use dray_criu::wire::{MalformedMessage, RawMessage};
 
 use super::images::ImageDir;
 use super::processes::DumpedProcess;
 use super::{AddedRestriction, ImageValidationError, require};
-use dray_criu::wire::{MalformedMessage, RawMessage};
 
 const FILTERS: u32 = 1;
 const FILTER_PROGRAM: u32 = 1;
@@ -49,25 +50,28 @@ pub(super) fn ensure_filters(
 /// The seccomp filter chains of all threads in the CRIU images.
 struct FilterChains<'a> {
     filters: Vec<RawMessage<'a>>,
-    /// For each seccomp filter in the CRIU images, whether no thread has referenced it yet. CRIU never shares
-    /// an entry between threads.
+    /// For each seccomp filter in the CRIU images, whether no thread has referenced it yet. CRIU
+    /// never shares an entry between threads.
     is_unused: Vec<bool>,
     required: &'a [Vec<u8>],
 }
 
 impl FilterChains<'_> {
-    /// Ensures that all threads of a restored process get this node's seccomp filters. Either the main thread
-    /// installs its filters with TSYNC, or each thread installs its own. With a mix of both, the kernel
-    /// installs nothing for the main thread, and CRIU mistakes the return value for success.
+    /// Ensures that all threads of a restored process get this node's seccomp filters. Either the
+    /// main thread installs its filters with TSYNC, or each thread installs its own. With a mix of
+    /// both, the kernel installs nothing for the main thread, and CRIU mistakes the return value
+    /// for success.
     fn ensure_process(
         &mut self,
         DumpedProcess { pid, threads }: &DumpedProcess,
     ) -> Result<(), ImageValidationError> {
         let Some((main, others)) = threads.split_first() else { return Ok(()) };
-        let first = self.filters.get(main.first_filter as usize).ok_or(MalformedMessage::Corrupt)?;
+        let first =
+            self.filters.get(main.first_filter as usize).ok_or(MalformedMessage::Corrupt)?;
         let is_for_all = first.number(FILTER_FLAGS)? & FLAG_TSYNC != 0
             && others.iter().all(|thread| thread.seccomp_mode == libc::SECCOMP_MODE_DISABLED);
-        let (installing, flags) = if is_for_all { (&threads[..1], FLAG_TSYNC) } else { (&threads[..], 0) };
+        let (installing, flags) =
+            if is_for_all { (&threads[..1], FLAG_TSYNC) } else { (&threads[..], 0) };
         for thread in installing {
             require!(
                 thread.seccomp_mode == libc::SECCOMP_MODE_FILTER,
@@ -78,8 +82,8 @@ impl FilterChains<'_> {
         Ok(())
     }
 
-    /// Adds any of this node's seccomp filters that are missing from the thread's filter chain, which starts
-    /// at index `first`.
+    /// Adds any of this node's seccomp filters that are missing from the thread's filter chain,
+    /// which starts at index `first`.
     fn add_missing(&mut self, first: usize, flags: u32) -> Result<(), ImageValidationError> {
         let mut missing: Vec<_> = self.required.iter().collect();
         let mut next = Some(first);
@@ -89,13 +93,17 @@ impl FilterChains<'_> {
                 "a seccomp filter chain refers to a missing or already used filter"
             );
             let filter = &self.filters[at];
-            require!(filter.number(FILTER_FLAGS)? & !FLAG_LOG == flags, "a seccomp filter has invalid flags");
+            require!(
+                filter.number(FILTER_FLAGS)? & !FLAG_LOG == flags,
+                "a seccomp filter has invalid flags"
+            );
             let program = filter.bytes(FILTER_PROGRAM)?;
             missing.retain(|ours| *ours != program);
             next = filter.has(FILTER_NEXT).then_some(filter.number(FILTER_NEXT)? as usize);
         }
         for program in missing {
-            // The new filter takes the oldest filter's index, so the thread's own image needs no change.
+            // The new filter takes the oldest filter's index, so the thread's own image needs no
+            // change.
             let mut filter = RawMessage::default();
             filter.set_bytes(FILTER_PROGRAM, [program.as_slice()]);
             filter.set_numbers(
@@ -115,8 +123,8 @@ mod tests {
     use super::super::processes::DumpedThread;
     use super::*;
 
-    /// Returns whether a process passes validation. Each thread has either no filter or the required filter
-    /// with the given flags.
+    /// Returns whether a process passes validation. Each thread has either no filter or the
+    /// required filter with the given flags.
     fn is_accepted(threads: &[Option<u32>]) -> bool {
         let filter = |flags: &Option<u32>| {
             let mut filter = RawMessage::default();
@@ -131,8 +139,11 @@ mod tests {
         };
         let filters = threads.iter().map(filter).collect();
         let is_unused = vec![true; threads.len()];
-        let process = DumpedProcess { pid: 1, threads: threads.iter().zip(0..).map(thread).collect() };
-        FilterChains { filters, is_unused, required: &["ours".into()] }.ensure_process(&process).is_ok()
+        let process =
+            DumpedProcess { pid: 1, threads: threads.iter().zip(0..).map(thread).collect() };
+        FilterChains { filters, is_unused, required: &["ours".into()] }
+            .ensure_process(&process)
+            .is_ok()
     }
 
     #[test]

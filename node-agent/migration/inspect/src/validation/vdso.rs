@@ -1,8 +1,9 @@
-//! Validates the vDSO of each process (vdso(7)), which an application can overwrite like any other memory.
+//! Validates the vDSO of each process (vdso(7)), which an application can overwrite like any other
+//! memory.
 //!
-//! If the dumped vDSO differs from this kernel's, CRIU writes a jump instruction at the address of each of
-//! its symbols. A forged symbol could point into CRIU's restorer code, which runs in the process with all
-//! capabilities and no seccomp filter.
+//! If the dumped vDSO differs from this kernel's, CRIU writes a jump instruction at the address of
+//! each of its symbols. A forged symbol could point into CRIU's restorer code, which runs in the
+//! process with all capabilities and no seccomp filter.
 //!
 //! Only those entry points work afterwards, so no thread may be in the middle of such a vDSO.
 
@@ -10,12 +11,13 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use super::images::ImageDir;
-use super::processes::DumpedProcess;
-use super::{ImageValidationError, require};
 use dray_criu::wire::MalformedMessage;
 use dray_fixups::vdso::HandlerReturns;
 use dray_process::ranges::PAGE_BYTES;
+
+use super::images::ImageDir;
+use super::processes::DumpedProcess;
+use super::{ImageValidationError, require};
 
 // Field numbers and flags from CRIU's `mm.proto`, `vma.proto` and `pagemap.proto`.
 const MAPPINGS: u32 = 14;
@@ -51,7 +53,8 @@ pub(super) fn check(
 
         if mapping.number(MAPPING_STATUS)? & IS_VDSO != 0 {
             let vdso = read(images, pid, start, end.wrapping_sub(start))?;
-            let is_harmless = |vdso: &[u8]| symbols_in_bounds(vdso) == Some(true) || is_host_vdso(vdso);
+            let is_harmless =
+                |vdso: &[u8]| symbols_in_bounds(vdso) == Some(true) || is_host_vdso(vdso);
             require!(vdso.as_deref().is_some_and(is_harmless), "process {pid} has a modified vDSO");
             if positions.is_empty() || !vdso.as_deref().is_some_and(is_host_vdso) {
                 continue;
@@ -66,18 +69,19 @@ pub(super) fn check(
     // A thread outside of all mappings is in the vDSO of an earlier restore, which CRIU omits.
     require!(
         handlers.get(&pid).is_none_or(|returns| returns.is_disjoint(&stranded)),
-        "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try again later or on a \
-         node with the same kernel, or restart the task"
+        "a signal handler of process {pid} may return into a vDSO that this kernel lacks: try \
+         again later or on a node with the same kernel, or restart the task"
     );
     require!(
         stranded.is_empty(),
-        "process {pid} was frozen inside a vDSO that this kernel lacks: try again, after SIGCONT if it is stopped"
+        "process {pid} was frozen inside a vDSO that this kernel lacks: try again, after SIGCONT \
+         if it is stopped"
     );
     Ok(())
 }
 
-/// Reads a range of a dumped process's memory, if the CRIU images contain all of it. Pages that are adjacent
-/// in memory are also contiguous in CRIU's pages file.
+/// Reads a range of a dumped process's memory, if the CRIU images contain all of it. Pages that are
+/// adjacent in memory are also contiguous in CRIU's pages file.
 fn read(
     images: &ImageDir<'_>,
     pid: u32,
@@ -102,25 +106,33 @@ fn read(
         return Ok(None);
     }
     let mut memory = vec![0; usize::try_from(bytes).map_err(|_| MalformedMessage::Corrupt)?];
-    images.read_at(&format!("pages-{}", pagemap.first()?.number(PAGES_NUMBER)?), before, &mut memory)?;
+    images.read_at(
+        &format!("pages-{}", pagemap.first()?.number(PAGES_NUMBER)?),
+        before,
+        &mut memory,
+    )?;
     Ok(Some(memory))
 }
 
-/// Returns whether all function symbols point inside the vDSO, or `None` if it is malformed. Offsets are from
-/// elf(5).
+/// Returns whether all function symbols point inside the vDSO, or `None` if it is malformed.
+/// Offsets are from elf(5).
 ///
-/// CRIU looks up symbols through a hash table, which can point anywhere after the first symbol, so all those
-/// bytes are checked as symbols.
+/// CRIU looks up symbols through a hash table, which can point anywhere after the first symbol, so
+/// all those bytes are checked as symbols.
 fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
     const STRINGS: usize = 5;
     const SYMBOLS: usize = 6;
     let header = vdso.get(..64).filter(|header| header.starts_with(b"\x7fELF\x02"))?;
-    let segments = vdso.get(number(&header[32..40])..)?.chunks_exact(56).take(number(&header[56..58]));
+    let segments =
+        vdso.get(number(&header[32..40])..)?.chunks_exact(56).take(number(&header[56..58]));
     let segment = |kind: u32| only(segments.clone().filter(|one| one[..4] == kind.to_le_bytes()));
     let loaded_at = &segment(libc::PT_LOAD)?[16..24];
     let dynamic = &segment(libc::PT_DYNAMIC)?[8..16];
-    let tags = vdso.get(number(dynamic)..)?.chunks_exact(16).take_while(|tag| number(&tag[..8]) != 0);
-    let table = |kind| vdso.get(number(&only(tags.clone().filter(|tag| number(&tag[..8]) == kind))?[8..])..);
+    let tags =
+        vdso.get(number(dynamic)..)?.chunks_exact(16).take_while(|tag| number(&tag[..8]) != 0);
+    let table = |kind| {
+        vdso.get(number(&only(tags.clone().filter(|tag| number(&tag[..8]) == kind))?[8..])..)
+    };
     let strings = table(STRINGS)?;
     let is_used = |symbol: &&[u8]| {
         let name = strings.get(number(&symbol[..4])..).unwrap_or_default();
@@ -128,17 +140,21 @@ fn symbols_in_bounds(vdso: &[u8]) -> Option<bool> {
         is_function_or_global && (name.starts_with(b"__vdso_") || name.starts_with(b"__kernel_"))
     };
     let mut used = table(SYMBOLS)?.chunks_exact(24).filter(is_used);
-    Some(number(loaded_at) == 0 && used.all(|symbol| number(&symbol[8..16]) <= vdso.len() - JUMP_BYTES))
+    Some(
+        number(loaded_at) == 0
+            && used.all(|symbol| number(&symbol[8..16]) <= vdso.len() - JUMP_BYTES),
+    )
 }
 
-/// Returns whether `vdso` is identical to this kernel's. Such a vDSO is accepted even if it fails the symbol
-/// check, because its code may look like an out-of-bounds symbol by chance.
+/// Returns whether `vdso` is identical to this kernel's. Such a vDSO is accepted even if it fails
+/// the symbol check, because its code may look like an out-of-bounds symbol by chance.
 fn is_host_vdso(vdso: &[u8]) -> bool {
     read_host_vdso(vdso.len()).is_some_and(|ours| ours == vdso)
 }
 
 fn read_host_vdso(bytes: usize) -> Option<Vec<u8>> {
-    let start = *procfs::process::Process::myself().ok()?.auxv().ok()?.get(&libc::AT_SYSINFO_EHDR)?;
+    let start =
+        *procfs::process::Process::myself().ok()?.auxv().ok()?.get(&libc::AT_SYSINFO_EHDR)?;
     let mut vdso = vec![0; bytes];
     File::open("/proc/self/mem").ok()?.read_exact_at(&mut vdso, start).ok().map(|()| vdso)
 }

@@ -1,13 +1,15 @@
-//! Checks that restored processes stay within the container's security context on this node. Nothing from the
-//! migration's source node is trusted.
+//! Checks that restored processes stay within the container's security context on this node.
+//! Nothing from the migration's source node is trusted.
 //!
-//! [`crate::validation`] has already validated the CRIU images. This module queries the kernel for what CRIU
-//! actually restored, so that a forged image gains nothing if the validator and CRIU parse it differently.
+//! [`crate::validation`] has already validated the CRIU images. This module queries the kernel for
+//! what CRIU actually restored, so that a forged image gains nothing if the validator and CRIU
+//! parse it differently.
 
-use dray_linux::mountinfo::mounts;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+
+use dray_linux::mountinfo::mounts;
 
 use super::container::{Container, Process, inspect_each};
 use super::snapshot::Snapshot;
@@ -15,8 +17,10 @@ use crate::proc::{Fields, ProcDir};
 use crate::spec::MountSource;
 use crate::validation::RestoreSecurityContext;
 
-/// Namespaces that all processes of a container must share with each other, and never with the host.
-const NAMESPACES: [&str; 7] = ["ns/user", "ns/mnt", "ns/pid", "ns/net", "ns/ipc", "ns/uts", "ns/cgroup"];
+/// Namespaces that all processes of a container must share with each other, and never with the
+/// host.
+const NAMESPACES: [&str; 7] =
+    ["ns/user", "ns/mnt", "ns/pid", "ns/net", "ns/ipc", "ns/uts", "ns/cgroup"];
 
 const CAPABILITY_SETS: [&str; 5] = ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"];
 
@@ -36,13 +40,16 @@ pub(super) fn find_violation(
         .iter()
         .any(|map| map.0.iter().any(|range| !security_context.ids.contains(range)))
     {
-        return Ok(Some("the container maps user or group IDs that are not allocated to it".to_owned()));
+        return Ok(Some(
+            "the container maps user or group IDs that are not allocated to it".to_owned(),
+        ));
     }
     let of_process = |process: &Process, _: &mut Snapshot| {
         let found = process_violation(&ProcDir::of(process.pid)?, &own, security_context)?;
         Ok(found.map(|excess| format!("process {} {excess}", process.id)))
     };
-    let of_processes = inspect_each(container, &container.processes, &mut Snapshot::default(), of_process)?;
+    let of_processes =
+        inspect_each(container, &container.processes, &mut Snapshot::default(), of_process)?;
     let mountinfo = crate::proc::mountinfo(container.init)?;
     Ok(of_processes
         .into_iter()
@@ -64,16 +71,22 @@ fn process_violation(
         return Ok(Some("is outside the container's namespaces"));
     }
     let threads = dir.subdir("task")?.numeric_entries()?.into_iter();
-    let found = threads
-        .map(|tid| Ok(thread_violation(&Fields::of(&ProcDir::of(tid)?.read("status")?), security_context)));
+    let found = threads.map(|tid| {
+        Ok(thread_violation(&Fields::of(&ProcDir::of(tid)?.read("status")?), security_context))
+    });
     found.filter_map(io::Result::transpose).next().transpose()
 }
 
-fn thread_violation(status: &Fields<'_>, security_context: &RestoreSecurityContext) -> Option<&'static str> {
-    let is_granted =
-        |id: u32| security_context.ids.iter().any(|&[_, first, count]| id.wrapping_sub(first) < count);
-    let mut ids =
-        ["Uid", "Gid", "Groups"].into_iter().flat_map(|name| status.get(name).split_ascii_whitespace());
+fn thread_violation(
+    status: &Fields<'_>,
+    security_context: &RestoreSecurityContext,
+) -> Option<&'static str> {
+    let is_granted = |id: u32| {
+        security_context.ids.iter().any(|&[_, first, count]| id.wrapping_sub(first) < count)
+    };
+    let mut ids = ["Uid", "Gid", "Groups"]
+        .into_iter()
+        .flat_map(|name| status.get(name).split_ascii_whitespace());
     if !ids.all(|id| id.parse().is_ok_and(is_granted)) {
         Some("has a user or group ID outside the container's range")
     } else if !CAPABILITY_SETS
@@ -111,7 +124,8 @@ fn mount_violation(
         .iter()
         .map(Path::new)
         .chain(security_context.read_only_root.then_some(root));
-    let writable = read_only.find(|path| !options(path).is_some_and(|options| options.starts_with("ro")));
+    let writable =
+        read_only.find(|path| !options(path).is_some_and(|options| options.starts_with("ro")));
     let visible = security_context.masked_paths.iter().find(|path| options(path).is_none());
     (unknown.map(|point| format!("the container has an unexpected mount at {point:?}")))
         .or_else(|| writable.map(|path| format!("read-only path {} is writable", path.display())))
@@ -130,7 +144,8 @@ mod tests {
             no_new_privileges: true,
             allows_rseq: true,
             filters: vec![Vec::new(); 2],
-            kernel_mounts: [("/proc".into(), KernelMount { kind: "proc".into(), attributes: 0 })].into(),
+            kernel_mounts: [("/proc".into(), KernelMount { kind: "proc".into(), attributes: 0 })]
+                .into(),
             read_only_paths: ["/proc/sys".into()].into(),
             masked_paths: ["/proc/keys".into()].into(),
             ..RestoreSecurityContext::default()
@@ -140,12 +155,18 @@ mod tests {
     #[test]
     fn detects_excess_thread_privileges() {
         let within = "Uid:\t1000\t1009\nCapInh:0\nCapPrm:3\nCapEff:1\nCapBnd:3\nCapAmb:0\nNoNewPrivs:1\nSeccomp_filters:2";
-        let check =
-            |first: &str| thread_violation(&Fields::of(&format!("{first}\n{within}")), &security_context());
+        let check = |first: &str| {
+            thread_violation(&Fields::of(&format!("{first}\n{within}")), &security_context())
+        };
         assert_eq!(check("Seccomp_filters:3"), None);
-        for beyond in
-            ["Uid:\t1000\t0", "Groups:1010", "CapBnd:7", "CapAmb:", "NoNewPrivs:0", "Seccomp_filters:1"]
-        {
+        for beyond in [
+            "Uid:\t1000\t0",
+            "Groups:1010",
+            "CapBnd:7",
+            "CapAmb:",
+            "NoNewPrivs:0",
+            "Seccomp_filters:1",
+        ] {
             assert!(check(beyond).is_some(), "{beyond}");
         }
     }

@@ -1,30 +1,30 @@
-//! Access to a frozen container through `/proc`, and translation between host and container PIDs, UIDs and
-//! GIDs.
+//! Access to a frozen container through `/proc`, and translation between host and container PIDs,
+//! UIDs and GIDs.
 
-use crate::proc::ProcDir;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Stat, open, openat2};
-
-use super::snapshot::{FactSubject, Snapshot};
 use dray_linux::mount_view::MountView;
 use dray_linux::process::{duplicate_fd, pidfd};
 use dray_memory::dirty::processes;
 use dray_process::freezer::Freezer;
 use dray_process::threads::map_in_parallel;
+use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, Stat, open, openat2};
 
-/// Time limit for each phase of reading a frozen container's state from the kernel. The container controls
-/// how much there is to read and stays frozen throughout.
+use super::snapshot::{FactSubject, Snapshot};
+use crate::proc::ProcDir;
+
+/// Time limit for each phase of reading a frozen container's state from the kernel. The container
+/// controls how much there is to read and stays frozen throughout.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The overflow ID that the kernel shows for a UID or GID that isn't mapped in the container.
 const NOBODY: u32 = 65534;
 
-/// Whether a container's state is being recorded on a migration's source or target node. The source omits
-/// values that it can't determine reliably; the target omits nothing.
+/// Whether a container's state is being recorded on a migration's source or target node. The source
+/// omits values that it can't determine reliably; the target omits nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Side {
     Source,
@@ -80,7 +80,8 @@ impl Container {
         self.side == Side::Target || self.stable_devices.contains(&device)
     }
 
-    /// Returns a file's inode number if it is compared. CRIU creates deleted files and sockets again.
+    /// Returns a file's inode number if it is compared. CRIU creates deleted files and sockets
+    /// again.
     pub(super) fn compared_inode(&self, path: &str, file: &Stat) -> Option<u64> {
         let is_kept = path != ProcDir::DELETED
             && file.st_nlink > 0
@@ -93,17 +94,18 @@ impl Container {
         freezer.pids().is_ok_and(|pids| BTreeSet::from_iter(pids).iter().eq(self.ids_by_pid.keys()))
     }
 
-    /// Translates a host PID to a container PID. Returns 0 if the process isn't in the container or has
-    /// exited.
+    /// Translates a host PID to a container PID. Returns 0 if the process isn't in the container or
+    /// has exited.
     pub(super) fn id_of(&self, pid: i32) -> u32 {
         self.ids_by_pid.get(&pid).copied().unwrap_or(0)
     }
 
-    /// Returns the host PID of the process that `subject` (a process, thread or descriptor) belongs to, or
-    /// else of the container's init.
+    /// Returns the host PID of the process that `subject` (a process, thread or descriptor) belongs
+    /// to, or else of the container's init.
     pub(super) fn pid_of(&self, subject: FactSubject) -> io::Result<i32> {
-        let (FactSubject::Process(id) | FactSubject::Thread(id, _) | FactSubject::Descriptor(id, _)) =
-            subject
+        let (FactSubject::Process(id)
+        | FactSubject::Thread(id, _)
+        | FactSubject::Descriptor(id, _)) = subject
         else {
             return Ok(self.init);
         };
@@ -115,7 +117,9 @@ impl Container {
 
     /// Duplicates a descriptor of a container process into this process.
     pub(super) fn fetch(&self, subject: FactSubject) -> io::Result<OwnedFd> {
-        let FactSubject::Descriptor(_, fd) = subject else { return Err(io::ErrorKind::InvalidInput.into()) };
+        let FactSubject::Descriptor(_, fd) = subject else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
         duplicate_fd(pidfd(self.pid_of(subject)?)?, fd)
     }
 }
@@ -127,7 +131,8 @@ pub(super) struct IdMap(pub(super) Vec<[u32; 3]>);
 
 impl IdMap {
     fn parse(text: &str) -> Self {
-        let numbers: Vec<u32> = text.split_ascii_whitespace().filter_map(|word| word.parse().ok()).collect();
+        let numbers: Vec<u32> =
+            text.split_ascii_whitespace().filter_map(|word| word.parse().ok()).collect();
         Self(numbers.as_chunks().0.to_vec())
     }
 
@@ -158,7 +163,8 @@ pub(super) fn inspect_each<T: Sync, R: Send>(
     let inspect_one = |item| {
         if started.elapsed() >= container.timeout {
             let problem = format!(
-                "timed out after {:?}: the container has too much state to inspect; raise `maxDowntime`",
+                "timed out after {:?}: the container has too much state to inspect; raise \
+                 `maxDowntime`",
                 container.timeout
             );
             return Err(io::Error::other(problem));
@@ -182,5 +188,11 @@ pub(super) fn inspect_each<T: Sync, R: Send>(
 pub(super) fn directory(init: i32, path: &str) -> io::Result<OwnedFd> {
     let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = open(MountView::of(init)?.root(), flags, Mode::empty())?;
-    Ok(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS)?)
+    Ok(openat2(
+        root,
+        path,
+        flags,
+        Mode::empty(),
+        ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS,
+    )?)
 }

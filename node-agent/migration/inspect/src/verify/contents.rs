@@ -1,22 +1,18 @@
-//! Checksums of all memory of a frozen container, and of its deleted files and memfds, for `verify: contents`.
+//! Checksums of all memory of a frozen container, and of its deleted files and memfds, for
+//! `verify: contents`.
 //!
-//! The source node computes the checksums before CRIU modifies the processes and sends them with the CRIU
-//! images. The target node recomputes them from the restored processes once the pager (userfaultfd handler)
-//! has filled in every page. They therefore cover the dirty page tracker, the transfer, CRIU and the pager.
-//! Files that have a path are verified with their directory tree or volume instead.
+//! The source node computes the checksums before CRIU modifies the processes and sends them with
+//! the CRIU images. The target node recomputes them from the restored processes once the pager
+//! (userfaultfd handler) has filled in every page. They therefore cover the dirty page tracker, the
+//! transfer, CRIU and the pager. Files that have a path are verified with their directory tree or
+//! volume instead.
 
-use crate::manifest::CONTENTS_FILE;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use serde::{Deserialize, Serialize};
-
-use super::VerifyError;
-use super::container::{Container, Process, Side};
-use crate::proc::ProcDir;
 use dray_memory::dirty::maps::may_be_old_vdso;
 use dray_memory::dirty::{PageBatch, PageReadError, read_pages};
 use dray_process::bounded;
@@ -24,13 +20,20 @@ use dray_process::checksums::{Checksums, for_each_extent};
 use dray_process::maps::{MapsLine, map_files_path};
 use dray_process::ranges::{PAGE_BYTES, Ranges, Span};
 use dray_process::sys::pagemap::{PRESENT_OR_SWAPPED_ENTRY, for_each_entry};
+use serde::{Deserialize, Serialize};
+
+use super::VerifyError;
+use super::container::{Container, Process, Side};
+use crate::manifest::CONTENTS_FILE;
+use crate::proc::ProcDir;
 
 /// The checksums of one container's memory, deleted files and memfds.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct ContentChecksums {
     sums: Checksums,
-    /// Container PID, start and end of each memory mapping that isn't checksummed because the source node's
-    /// kernel owns it, such as the vDSO. CRIU may rewrite these mappings on the target node.
+    /// Container PID, start and end of each memory mapping that isn't checksummed because the
+    /// source node's kernel owns it, such as the vDSO. CRIU may rewrite these mappings on the
+    /// target node.
     skipped: Vec<(u32, u64, u64)>,
 }
 
@@ -39,8 +42,8 @@ pub(super) struct ContentChecksums {
 struct Mapping<'a> {
     line: MapsLine<'a>,
     flags: &'a str,
-    /// Whether any page of the mapping is resident or swapped. Language runtimes reserve terabytes that have
-    /// no pages.
+    /// Whether any page of the mapping is resident or swapped. Language runtimes reserve terabytes
+    /// that have no pages.
     is_populated: bool,
 }
 
@@ -48,14 +51,14 @@ struct Mapping<'a> {
 struct ChecksumPass<'a> {
     side: Side,
     contents: &'a mut ContentChecksums,
-    /// Device, inode, offset and length of the ranges of unlinked files that were already read. Many
-    /// processes may share such a file.
+    /// Device, inode, offset and length of the ranges of unlinked files that were already read.
+    /// Many processes may share such a file.
     seen: BTreeSet<[u64; 4]>,
 }
 
 impl ContentChecksums {
-    /// Computes the memory checksums of a container on a migration's source node. All of the container's
-    /// threads must be stopped.
+    /// Computes the memory checksums of a container on a migration's source node. All of the
+    /// container's threads must be stopped.
     pub(super) fn of_source(container: &Container) -> io::Result<Self> {
         Self::default().read(container)
     }
@@ -64,21 +67,24 @@ impl ContentChecksums {
         fs::write(images.join(CONTENTS_FILE), serde_json::to_vec(self)?)
     }
 
-    /// Verifies a restored container's memory against the checksums in its CRIU image directory, if there are
-    /// any.
+    /// Verifies a restored container's memory against the checksums in its CRIU image directory, if
+    /// there are any.
     pub(super) fn verify(container: &Container, images: &Path) -> Result<(), VerifyError> {
         if !has_contents(images) {
             return Ok(());
         }
-        let read = || Ok(serde_json::from_str(&bounded::read_to_string(images.join(CONTENTS_FILE))?)?);
+        let read =
+            || Ok(serde_json::from_str(&bounded::read_to_string(images.join(CONTENTS_FILE))?)?);
         let Self { sums, skipped } = read().map_err(VerifyError::Snapshot)?;
-        let here =
-            Self { sums: Checksums::default(), skipped }.read(container).map_err(VerifyError::Inspect)?;
+        let here = Self { sums: Checksums::default(), skipped }
+            .read(container)
+            .map_err(VerifyError::Inspect)?;
         Ok(sums.compare(&here.sums)?)
     }
 
     fn read(mut self, container: &Container) -> io::Result<Self> {
-        let mut pass = ChecksumPass { side: container.side, contents: &mut self, seen: BTreeSet::new() };
+        let mut pass =
+            ChecksumPass { side: container.side, contents: &mut self, seen: BTreeSet::new() };
         for &process in &container.processes {
             pass.memory(process)?;
             pass.descriptors(process)?;
@@ -87,8 +93,9 @@ impl ContentChecksums {
     }
 }
 
-/// Returns whether the CRIU image directory includes memory checksums. If so, all of the container's memory
-/// must be present before CRIU's `post-restore` hook ends, so that it can be checked.
+/// Returns whether the CRIU image directory includes memory checksums. If so, all of the
+/// container's memory must be present before CRIU's `post-restore` hook ends, so that it can be
+/// checked.
 #[must_use]
 pub fn has_contents(images: &Path) -> bool {
     images.join(CONTENTS_FILE).exists()
@@ -103,7 +110,8 @@ impl ChecksumPass<'_> {
         let mut pages = Ranges::new();
         for mapping in parse(&bounded::read_to_string(format!("/proc/{pid}/smaps"))?) {
             let MapsLine { span, permissions, .. } = mapping.line;
-            let is_vdso = self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
+            let is_vdso =
+                self.side == Side::Source && may_be_old_vdso(permissions, mapping.line.name, span);
             if mapping.belongs_to_kernel() || is_vdso {
                 self.contents.skipped.push((process.id, span.start, span.end));
             } else if permissions.ends_with('s') {
@@ -121,7 +129,8 @@ impl ChecksumPass<'_> {
         for &(_, start, end) in skipped {
             pages.remove(Span { start, end });
         }
-        let mut add = |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
+        let mut add =
+            |batch: PageBatch<'_>| self.contents.sums.add(&name, batch.address, batch.bytes);
         // Unreadable pages, such as those beyond the end of a file, count as zeros.
         match read_pages(pid, &pages, &Ranges::new(), &mut add) {
             Ok(_) => Ok(()),
@@ -133,25 +142,32 @@ impl ChecksumPass<'_> {
         }
     }
 
-    /// Checksums a shared mapping by reading its backing file, because a process's page tables show only the
-    /// pages that the process has touched.
+    /// Checksums a shared mapping by reading its backing file, because a process's page tables show
+    /// only the pages that the process has touched.
     fn shared(&mut self, name: &str, pid: i32, mapping: &Mapping<'_>) -> io::Result<()> {
         let MapsLine { span, offset, .. } = mapping.line;
         let Some(file) = self.open_unlinked(&mapping.file_path(pid), offset, span.bytes())? else {
             return Ok(());
         };
-        self.contents.sums.add_file(name, &file, offset..offset.saturating_add(span.bytes()), span.start)
+        self.contents.sums.add_file(
+            name,
+            &file,
+            offset..offset.saturating_add(span.bytes()),
+            span.start,
+        )
     }
 
     fn descriptors(&mut self, process: Process) -> io::Result<()> {
         let mut fds = ProcDir::of(process.pid)?.subdir("fd")?.numeric_entries()?;
         fds.sort_unstable();
         for fd in fds {
-            let Some(file) = self.open_unlinked(&format!("/proc/{}/fd/{fd}", process.pid), 0, u64::MAX)?
+            let Some(file) =
+                self.open_unlinked(&format!("/proc/{}/fd/{fd}", process.pid), 0, u64::MAX)?
             else {
                 continue;
             };
-            let name = format!("the deleted file or memfd at descriptor {fd} of process {}", process.id);
+            let name =
+                format!("the deleted file or memfd at descriptor {fd} of process {}", process.id);
             self.contents.sums.add_item(&name, String::new())?;
             self.contents.sums.add_file(&name, &file, 0..u64::MAX, 0)?;
         }
@@ -172,8 +188,8 @@ impl Mapping<'_> {
         map_files_path(pid, self.line.span).display().to_string()
     }
 
-    /// Returns whether the mapping is the vDSO or its data, an aio(7) ring, device memory, or memory that the
-    /// kernel may drop at any time.
+    /// Returns whether the mapping is the vDSO or its data, an aio(7) ring, device memory, or
+    /// memory that the kernel may drop at any time.
     fn belongs_to_kernel(&self) -> bool {
         ["[vdso]", "[vvar", "[vsyscall]", "[uprobes]", "/[aio]"]
             .iter()
@@ -186,9 +202,9 @@ impl Mapping<'_> {
     }
 }
 
-/// Adds to `pages` those pages of a private file mapping that are backed by file data, so that only they are
-/// checksummed. Reading the holes of a memfd or tmpfs file would allocate them, which can exceed the task's
-/// memory limit. A mapping may also extend terabytes past the end of its file.
+/// Adds to `pages` those pages of a private file mapping that are backed by file data, so that only
+/// they are checksummed. Reading the holes of a memfd or tmpfs file would allocate them, which can
+/// exceed the task's memory limit. A mapping may also extend terabytes past the end of its file.
 fn add_file_data(pid: i32, mapping: &Mapping<'_>, pages: &mut Ranges) -> io::Result<()> {
     let span = mapping.line.span;
     let offset = mapping.line.offset;

@@ -3,12 +3,12 @@
 use std::io;
 use std::mem::MaybeUninit;
 
+use dray_linux::process::{duplicate_fd, pidfd};
 use rustix::fs::RawDir;
 
 use super::Row;
 use super::container::Container;
 use super::snapshot::{FactSubject, Snapshot};
-use dray_linux::process::{duplicate_fd, pidfd};
 
 pub(super) const POSITION: &str = "the position";
 pub(super) const END: &str = "the end of the directory";
@@ -16,7 +16,9 @@ pub(super) const END: &str = "the end of the directory";
 /// Reads those directories to their end that were there on the source. Call this in CRIU's
 /// `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
-    for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == POSITION && fact.value == END) {
+    for fact in
+        had.facts(Row::Descriptors).filter(|fact| fact.name == POSITION && fact.value == END)
+    {
         let FactSubject::Descriptor(_, fd) = fact.subject else { return Err(fact.malformed()) };
         let directory = duplicate_fd(pidfd(container.pid_of(fact.subject)?)?, fd)?;
 

@@ -1,12 +1,13 @@
-//! Reopens FIFOs that never had a writer, such as those that runit and daemontools hold. CRIU briefly opens a
-//! writer, after which poll(2) reports a hangup forever. Only a reader that is opened later doesn't see the
-//! hangup.
+//! Reopens FIFOs that never had a writer, such as those that runit and daemontools hold. CRIU
+//! briefly opens a writer, after which poll(2) reports a hangup forever. Only a reader that is
+//! opened later doesn't see the hangup.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 use rustix::event::PollFlags;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl, fstat};
 
@@ -16,13 +17,13 @@ use super::inspect::FIRST_DESCRIPTOR;
 use super::inspect::objects::{INPUT_IS_OPEN, ProcessFd};
 use super::poll::events;
 use super::snapshot::{FactSubject, OBJECT, Snapshot};
-use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 
-/// Makes each process reopen its FIFOs that wrongly report a hangup, unless another descriptor refers to the
-/// same FIFO. Call this in CRIU's `post-restore` hook.
+/// Makes each process reopen its FIFOs that wrongly report a hangup, unless another descriptor
+/// refers to the same FIFO. Call this in CRIU's `post-restore` hook.
 pub(super) fn reopen(had: &Snapshot, container: &Container) {
-    let is_named =
-        |subject| had.value(Row::Descriptors, subject, OBJECT).is_some_and(|path| path.starts_with('/'));
+    let is_named = |subject| {
+        had.value(Row::Descriptors, subject, OBJECT).is_some_and(|path| path.starts_with('/'))
+    };
     let shared = had.facts(Row::Descriptors).filter(|fact| fact.name == FIRST_DESCRIPTOR);
     let shared: BTreeSet<&str> = shared.map(|fact| fact.value).collect();
     for fact in had.facts(Row::Queues).filter(|fact| (fact.name, fact.value) == INPUT_IS_OPEN) {
@@ -46,13 +47,17 @@ fn replace(container: &Container, subject: FactSubject, fd: i32) -> io::Result<(
     let number = u64::from(fd.cast_unsigned());
     let reopen_fifo = |session: &mut InjectionSession, page: u64| -> Result<(), InjectError> {
         session.write(page, format!("/proc/self/fd/{fd}\0").as_bytes())?;
-        let new = session.syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
+        let new = session
+            .syscall(libc::SYS_openat, [0, page, OFlags::NONBLOCK.bits().into(), 0, 0, 0])?;
         let opened = session.duplicate_fd(i32::try_from(new).unwrap_or(-1))?;
         // Check that it is the same FIFO: the process is still root and may have a fake `/proc`.
-        let is_same = fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
+        let is_same =
+            fstat(&opened).is_ok_and(|is| (is.st_dev, is.st_ino) == (was.st_dev, was.st_ino));
         if is_same && fcntl_setfl(&opened, flags).is_ok() {
-            let closes = session
-                .syscall(libc::SYS_fcntl, [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0])?;
+            let closes = session.syscall(
+                libc::SYS_fcntl,
+                [number, libc::F_GETFD.cast_unsigned().into(), 0, 0, 0, 0],
+            )?;
             session.syscall(
                 libc::SYS_dup3,
                 [new, number, closes * u64::from(OFlags::CLOEXEC.bits()), 0, 0, 0],

@@ -1,11 +1,12 @@
-//! Reads a container's state from the kernel, without modifying the container or touching its memory.
+//! Reads a container's state from the kernel, without modifying the container or touching its
+//! memory.
 //!
 //! An [`Inspection`] has four phases, so that most of the work can overlap with CRIU's.
 //!
-//! - The source reads the mappings while CRIU stops the threads. CRIU then waits for [`Inspection::threads`]. The
-//!   other two phases run during the dump.
-//! - The target reads the mappings and processes while CRIU restores credentials and registers. The migration
-//!   then waits for [`Inspection::threads`] and [`Inspection::finish`].
+//! - The source reads the mappings while CRIU stops the threads. CRIU then waits for
+//!   [`Inspection::threads`]. The other two phases run during the dump.
+//! - The target reads the mappings and processes while CRIU restores credentials and registers. The
+//!   migration then waits for [`Inspection::threads`] and [`Inspection::finish`].
 
 mod descriptors;
 mod mappings;
@@ -18,17 +19,18 @@ use std::collections::BTreeMap;
 use std::panic::resume_unwind;
 use std::{io, thread};
 
+use objects::{ObjectContext, OpenObject};
+
 use super::container::{Container, Process, inspect_each};
 use super::snapshot::{FactSubject, OBJECT, Snapshot};
 use super::{Row, options};
 use crate::manifest::StdioPipes;
 use crate::proc::ProcDir;
-use objects::{ObjectContext, OpenObject};
 
 pub(super) const FIRST_DESCRIPTOR: &str = "the first descriptor of its object";
 
-/// Number of open kernel objects (pipes, sockets and the like) that one thread inspects per batch. A smaller
-/// batch isn't worth another thread.
+/// Number of open kernel objects (pipes, sockets and the like) that one thread inspects per batch.
+/// A smaller batch isn't worth another thread.
 const OBJECT_BATCH_SIZE: usize = 16;
 
 /// The file descriptor numbers of each process.
@@ -48,8 +50,8 @@ pub(super) fn all(container: &Container) -> io::Result<Snapshot> {
     inspection.processes(container, &numbers)?.finish(container, StdioPipes::default())
 }
 
-/// Returns each process's file descriptor numbers as recorded before the dump. `/proc` can't be used during a
-/// restore, when the processes also hold some of CRIU's descriptors.
+/// Returns each process's file descriptor numbers as recorded before the dump. `/proc` can't be
+/// used during a restore, when the processes also hold some of CRIU's descriptors.
 pub(super) fn expected_fds(had: &Snapshot, container: &Container) -> ProcessFds {
     let mut by_id = BTreeMap::<u32, Vec<i32>>::new();
     for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == OBJECT) {
@@ -68,14 +70,17 @@ impl Inspection {
     pub(super) fn mappings(container: &Container) -> io::Result<Self> {
         let mut inspection = Self::default();
         let files = mappings::FileNameCache::default();
-        inspect_each(container, &container.processes, &mut inspection.snapshot, |&process, into| {
-            mappings::record(container, process, &files, into)
-        })?;
+        inspect_each(
+            container,
+            &container.processes,
+            &mut inspection.snapshot,
+            |&process, into| mappings::record(container, process, &files, into),
+        )?;
         Ok(inspection)
     }
 
-    /// Records the container's threads, and the other state that CRIU's dump disturbs by adding file
-    /// descriptors and changing socket options.
+    /// Records the container's threads, and the other state that CRIU's dump disturbs by adding
+    /// file descriptors and changing socket options.
     pub(super) fn threads(&mut self, container: &Container) -> io::Result<ProcessFds> {
         let processes = &container.processes;
         self.snapshot.record(
@@ -100,29 +105,36 @@ impl Inspection {
     }
 
     /// Inspects the process-wide state and the descriptors of each process.
-    pub(super) fn processes(mut self, container: &Container, numbers: &ProcessFds) -> io::Result<Self> {
-        let opened = inspect_each(container, numbers, &mut self.snapshot, |(process, fds), into| {
-            let dir = ProcDir::of(process.pid)?;
-            process::record(container, *process, &dir, into)?;
-            descriptors::record(container, *process, &dir, fds, into)
-        })?;
+    pub(super) fn processes(
+        mut self,
+        container: &Container,
+        numbers: &ProcessFds,
+    ) -> io::Result<Self> {
+        let opened =
+            inspect_each(container, numbers, &mut self.snapshot, |(process, fds), into| {
+                let dir = ProcDir::of(process.pid)?;
+                process::record(container, *process, &dir, into)?;
+                descriptors::record(container, *process, &dir, fds, into)
+            })?;
         self.objects = distinct(opened.into_iter().flatten(), &mut self.snapshot);
         Ok(self)
     }
 
-    /// Inspects the kernel objects behind the file descriptors, and the namespaces. Returns the container's
-    /// complete recorded state.
+    /// Inspects the kernel objects behind the file descriptors, and the namespaces. Returns the
+    /// container's complete recorded state.
     pub(super) fn finish(self, container: &Container, stdio: StdioPipes) -> io::Result<Snapshot> {
         let Self { mut snapshot, objects } = self;
         thread::scope(|scope| {
-            let namespaces =
-                thread::Builder::new().spawn_scoped(scope, || namespaces::enter_and_inspect(container))?;
+            let namespaces = thread::Builder::new()
+                .spawn_scoped(scope, || namespaces::enter_and_inspect(container))?;
             let context = ObjectContext::find(container, &objects, stdio)?;
             inspect_each(
                 container,
                 &objects.chunks(OBJECT_BATCH_SIZE).collect::<Vec<_>>(),
                 &mut snapshot,
-                |some, into| some.iter().try_for_each(|object| objects::record(object, &context, into)),
+                |some, into| {
+                    some.iter().try_for_each(|object| objects::record(object, &context, into))
+                },
             )?;
             snapshot.merge(namespaces.join().unwrap_or_else(|panic| resume_unwind(panic))?);
             Ok(snapshot)
@@ -130,8 +142,9 @@ impl Inspection {
     }
 }
 
-/// Keeps the first file descriptor of each pipe, socket or deleted file, and records each other descriptor as
-/// an alias of that one. Inode numbers can't be recorded instead, because a migration changes them.
+/// Keeps the first file descriptor of each pipe, socket or deleted file, and records each other
+/// descriptor as an alias of that one. Inode numbers can't be recorded instead, because a migration
+/// changes them.
 fn distinct(opened: impl Iterator<Item = OpenObject>, into: &mut Snapshot) -> Vec<OpenObject> {
     let mut firsts = BTreeMap::new();
     let is_first = |object: &OpenObject| {

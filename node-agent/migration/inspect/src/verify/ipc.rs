@@ -1,17 +1,17 @@
-//! Records and repairs System V IPC objects (sysvipc(7)). CRIU doesn't preserve whether a shared memory
-//! segment is locked or marked for removal.
+//! Records and repairs System V IPC objects (sysvipc(7)). CRIU doesn't preserve whether a shared
+//! memory segment is locked or marked for removal.
 
 use std::os::fd::AsFd;
 use std::{fs, io};
 
+use dray_linux::process::pidfd;
+use dray_process::sys::process::control_segment;
 use rustix::thread::{ThreadNameSpaceType, move_into_thread_name_spaces};
 
 use super::snapshot::{Fact, Snapshot};
-use dray_linux::process::pidfd;
-use dray_process::sys::process::control_segment;
 
-/// The non-permission bits of a System V shared memory segment's mode, each with the name under which it is
-/// recorded and the shmctl(2) command that sets it.
+/// The non-permission bits of a System V shared memory segment's mode, each with the name under
+/// which it is recorded and the shmctl(2) command that sets it.
 const SEGMENT_FLAGS: [(u32, &str, i32); 2] = [
     (0o2000, "the locked System V segment", libc::SHM_LOCK),
     (0o1000, "the removed System V segment", libc::IPC_RMID),
@@ -19,8 +19,8 @@ const SEGMENT_FLAGS: [(u32, &str, i32); 2] = [
 
 /// Moves the calling thread to the IPC and UTS namespaces of a process.
 pub(super) fn enter(pid: i32) -> io::Result<()> {
-    let kinds =
-        ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
+    let kinds = ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME
+        | ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION;
     Ok(move_into_thread_name_spaces(pidfd(pid)?.as_fd(), kinds)?)
 }
 
@@ -28,7 +28,8 @@ pub(super) fn enter(pid: i32) -> io::Result<()> {
 pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
     for table in ["shm", "sem", "msg"] {
         for line in fs::read_to_string(format!("/proc/sysvipc/{table}"))?.lines().skip(1) {
-            let [key, id, mode, size, ..] = line.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
+            let [key, id, mode, size, ..] = line.split_ascii_whitespace().collect::<Vec<_>>()[..]
+            else {
                 continue;
             };
             let mode = u32::from_str_radix(mode, 8).map_err(io::Error::other)?;
@@ -42,8 +43,8 @@ pub(super) fn record(into: &mut Snapshot) -> io::Result<()> {
     Ok(())
 }
 
-/// Locks a System V shared memory segment or marks it for removal in the calling thread's IPC namespace, as
-/// `fact` (a property recorded before the dump) says. Ignores unrelated facts.
+/// Locks a System V shared memory segment or marks it for removal in the calling thread's IPC
+/// namespace, as `fact` (a property recorded before the dump) says. Ignores unrelated facts.
 pub(super) fn reapply(fact: &Fact<'_>) -> io::Result<()> {
     let mark = SEGMENT_FLAGS.iter().find(|mark| mark.1 == fact.name);
     mark.map_or(Ok(()), |mark| control_segment(fact.numbers::<_, 1>()?[0], mark.2))

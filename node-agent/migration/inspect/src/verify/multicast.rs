@@ -1,27 +1,31 @@
-//! Records and restores the multicast group memberships of a socket, including source filters (RFC 3678).
+//! Records and restores the multicast group memberships of a socket, including source filters (RFC
+//! 3678).
 //!
-//! The kernel lists groups only per interface. Membership is detected by querying the socket's filter for
-//! each group, which fails unless the socket is a member.
+//! The kernel lists groups only per interface. Membership is detected by querying the socket's
+//! filter for each group, which fails unless the socket is a member.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::BorrowedFd;
 
+use dray_process::sys::socket;
 use rustix::net::netdevice::name_to_index;
 
 use super::Row;
 use super::options::Socket;
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use crate::proc::ProcDir;
-use dray_process::sys::socket;
 
 /// The size of `struct sockaddr_storage`.
 const ADDRESS_BYTES: usize = 128;
-/// The size of `struct group_req`: an interface and a group. `struct group_filter` adds a mode, a count and the sources.
+/// The size of `struct group_req`: an interface and a group. `struct group_filter` adds a mode, a
+/// count and the sources.
 const REQUEST_BYTES: usize = 8 + ADDRESS_BYTES;
-/// Maximum number of source addresses in a multicast source filter (`mld_max_msf`; `igmp_max_msf` is lower).
+/// Maximum number of source addresses in a multicast source filter (`mld_max_msf`; `igmp_max_msf`
+/// is lower).
 const SOURCES_MAX: u32 = 64;
-/// The names under which the multicast filter modes `MCAST_EXCLUDE` and `MCAST_INCLUDE` are recorded.
+/// The names under which the multicast filter modes `MCAST_EXCLUDE` and `MCAST_INCLUDE` are
+/// recorded.
 const MODES: [&str; 2] = ["joined", "joined-for"];
 
 /// A multicast group on a network interface.
@@ -69,8 +73,8 @@ pub(super) fn record(
     groups: &[MulticastGroup],
     into: &mut Snapshot,
 ) {
-    // The kernel lists the newest group first. Reverse the list, because groups are rejoined in recorded
-    // order.
+    // The kernel lists the newest group first. Reverse the list, because groups are rejoined in
+    // recorded order.
     for group in groups.iter().rev() {
         if let Ok(filter) = group.filter(socket.fd) {
             into.record(
@@ -108,12 +112,14 @@ impl MulticastGroup {
         socket::get(fd, (self.level(), libc::MCAST_MSFILTER), &mut filter)?;
         let (head, sources) = filter[REQUEST_BYTES..].split_at(8);
         let [mode, count] = [0, 1].map(|at| u32::from_ne_bytes(head.as_chunks().0[at]) as usize);
-        let sources = sources.as_chunks().0.iter().take(count).map(|source| self.decode(source).to_string());
+        let sources =
+            sources.as_chunks().0.iter().take(count).map(|source| self.decode(source).to_string());
         Ok(join_values([MODES[mode & 1].to_owned()].into_iter().chain(sources)))
     }
 
     fn request(&self, fd: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
-        Ok([&name_to_index(fd, &self.interface)?.to_ne_bytes()[..], &[0; 4], &encode(self.address)].concat())
+        Ok([&name_to_index(fd, &self.interface)?.to_ne_bytes()[..], &[0; 4], &encode(self.address)]
+            .concat())
     }
 
     fn level(&self) -> i32 {
@@ -132,8 +138,12 @@ impl MulticastGroup {
 fn encode(address: IpAddr) -> Vec<u8> {
     use rustix::net::AddressFamily;
     let mut stored = match address {
-        IpAddr::V4(ip) => [&AddressFamily::INET.as_raw().to_ne_bytes()[..], &[0; 2], &ip.octets()].concat(),
-        IpAddr::V6(ip) => [&AddressFamily::INET6.as_raw().to_ne_bytes()[..], &[0; 6], &ip.octets()].concat(),
+        IpAddr::V4(ip) => {
+            [&AddressFamily::INET.as_raw().to_ne_bytes()[..], &[0; 2], &ip.octets()].concat()
+        }
+        IpAddr::V6(ip) => {
+            [&AddressFamily::INET6.as_raw().to_ne_bytes()[..], &[0; 6], &ip.octets()].concat()
+        }
     };
     stored.resize(ADDRESS_BYTES, 0);
     stored

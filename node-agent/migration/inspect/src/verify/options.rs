@@ -1,25 +1,27 @@
-//! Records and restores socket options: socket(7), unix(7), ip(7), ipv6(7), tcp(7), udp(7), netlink(7). CRIU
-//! itself preserves about twenty.
+//! Records and restores socket options: socket(7), unix(7), ip(7), ipv6(7), tcp(7), udp(7),
+//! netlink(7). CRIU itself preserves about twenty.
 //!
-//! Only options that differ from a new socket's defaults are recorded, so the target's kernel may lack
-//! options that are unused.
+//! Only options that differ from a new socket's defaults are recorded, so the target's kernel may
+//! lack options that are unused.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::LazyLock;
 use std::{fs, io};
 
-use libc::{AF_INET, AF_INET6, IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, IPPROTO_UDP, SOL_NETLINK, SOL_SOCKET};
+use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::sys::socket;
+use libc::{
+    AF_INET, AF_INET6, IPPROTO_IP, IPPROTO_IPV6, IPPROTO_TCP, IPPROTO_UDP, SOL_NETLINK, SOL_SOCKET,
+};
 use rustix::net::sockopt::{set_tcp_congestion, tcp_congestion};
 use serde::{Deserialize, Serialize};
 
 use super::Row;
 use super::container::{Process, Side};
 use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
-use dray_linux::process::{duplicate_fd, pidfd};
-use dray_process::sys::socket;
 
-/// A socket option's name, number and default value as `int`s. An option with an empty default is always
-/// recorded.
+/// A socket option's name, number and default value as `int`s. An option with an empty default is
+/// always recorded.
 type OptionSpec = (&'static str, i32, &'static [i32]);
 
 const OFF: &[i32] = &[0];
@@ -29,15 +31,17 @@ const ALWAYS: &[i32] = &[];
 /// Size of the largest socket option value, a `struct timeval`.
 const VALUE_BYTES_MAX: usize = 16;
 
-/// Socket options that can require a capability. They are never reapplied after a restore, because the thread
-/// that reapplies options has all capabilities in the container and would bypass that check.
+/// Socket options that can require a capability. They are never reapplied after a restore, because
+/// the thread that reapplies options has all capabilities in the container and would bypass that
+/// check.
 const PRIVILEGED: [&str; 3] = ["SO_MARK", "SO_PRIORITY", "IP_TRANSPARENT"];
 
 /// The only socket option with a string value.
 const CONGESTION: &str = "TCP_CONGESTION";
 
-static DEFAULT_CONGESTION: LazyLock<String> =
-    LazyLock::new(|| fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default());
+static DEFAULT_CONGESTION: LazyLock<String> = LazyLock::new(|| {
+    fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control").unwrap_or_default()
+});
 
 /// The arguments of one setsockopt(2).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,8 +83,8 @@ const CHANGED_BY_DUMP: OptionGroup = OptionGroup {
     options: &[("SO_REUSEADDR", 2, ALWAYS), ("SO_PEEK_OFF", 42, &[-1])],
 };
 
-/// The recorded socket options, in the order in which they are reapplied. Order matters: setting a buffer
-/// size changes `SO_BUF_LOCK`.
+/// The recorded socket options, in the order in which they are reapplied. Order matters: setting a
+/// buffer size changes `SO_BUF_LOCK`.
 #[rustfmt::skip]
 const GROUPS: [OptionGroup; 11] = [
     OptionGroup { level: IPPROTO_IP, applies: |socket| socket.is_ip(), options: &[
@@ -113,7 +117,8 @@ const GROUPS: [OptionGroup; 11] = [
         ("TCP_USER_TIMEOUT", 18, OFF), ("TCP_NOTSENT_LOWAT", 25, OFF), ("TCP_INQ", 36, OFF), ("TCP_TX_DELAY", 37, OFF),
         ("TCP_RTO_MAX_MS", 44, &[120_000]), ("TCP_RTO_MIN_US", 45, &[200_000]), ("TCP_DELACK_MAX_US", 46, &[200_000]),
     ] },
-    // Listeners only: on a connection, the kernel changes these options or they have already taken effect.
+    // Listeners only: on a connection, the kernel changes these options or they have already taken
+    // effect.
     OptionGroup { level: IPPROTO_TCP, applies: |socket| socket.is_tcp() && socket.listens, options: &[
         ("TCP_MAXSEG", 2, &[536]), ("TCP_DEFER_ACCEPT", 9, OFF), ("TCP_WINDOW_CLAMP", 10, OFF), ("TCP_FASTOPEN", 23, OFF),
         ("TCP_SAVE_SYN", 27, OFF), ("TCP_FASTOPEN_NO_COOKIE", 34, OFF),
@@ -174,14 +179,18 @@ impl<'a> Socket<'a> {
         self.options_like(&[], &[])
     }
 
-    /// Like [`Self::options`], but takes those that are named in `same` from another socket's result.
+    /// Like [`Self::options`], but takes those that are named in `same` from another socket's
+    /// result.
     pub fn options_like(&self, other: &[SocketOption], same: &[&str]) -> Vec<SocketOption> {
         let mut options = Vec::new();
         for group in all_groups().filter(|group| (group.applies)(self)) {
             for &spec @ (name, number, _) in group.options {
                 if same.contains(&name) {
                     options.extend(
-                        other.iter().find(|one| (one.level, one.number) == (group.level, number)).cloned(),
+                        other
+                            .iter()
+                            .find(|one| (one.level, one.number) == (group.level, number))
+                            .cloned(),
                     );
                 } else if let Some(value) = unusual(self.fd, group.level, spec) {
                     let value = value.into_iter().flat_map(i32::to_ne_bytes).collect();
@@ -212,11 +221,20 @@ impl<'a> Socket<'a> {
 }
 
 /// Records the socket options that CRIU's dump will change, for each socket among `fds`.
-pub(super) fn record_changed_by_dump(process: Process, fds: &[i32], into: &mut Snapshot) -> io::Result<()> {
+pub(super) fn record_changed_by_dump(
+    process: Process,
+    fds: &[i32],
+    into: &mut Snapshot,
+) -> io::Result<()> {
     let pidfd = pidfd(process.pid)?;
     for &fd in fds {
         let duplicate = duplicate_fd(&pidfd, fd)?;
-        record_group(duplicate.as_fd(), &CHANGED_BY_DUMP, FactSubject::Descriptor(process.id, fd), into);
+        record_group(
+            duplicate.as_fd(),
+            &CHANGED_BY_DUMP,
+            FactSubject::Descriptor(process.id, fd),
+            into,
+        );
     }
     Ok(())
 }
@@ -226,8 +244,8 @@ pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into
     for group in GROUPS.iter().filter(|group| (group.applies)(socket)) {
         record_group(socket.fd, group, subject, into);
     }
-    // A socket that uses the source node's default algorithm didn't choose one, and gets the target's
-    // default.
+    // A socket that uses the source node's default algorithm didn't choose one, and gets the
+    // target's default.
     if let Ok(algorithm) = tcp_congestion(socket.fd)
         && (side == Side::Target || algorithm != DEFAULT_CONGESTION.trim())
     {
@@ -235,7 +253,12 @@ pub(super) fn record(socket: &Socket<'_>, subject: FactSubject, side: Side, into
     }
 }
 
-fn record_group(fd: BorrowedFd<'_>, group: &OptionGroup, subject: FactSubject, into: &mut Snapshot) {
+fn record_group(
+    fd: BorrowedFd<'_>,
+    group: &OptionGroup,
+    subject: FactSubject,
+    into: &mut Snapshot,
+) {
     for &spec @ (name, ..) in group.options {
         if let Some(value) = unusual(fd, group.level, spec) {
             into.record(Row::SocketOptions, subject, name, join_values(value));
@@ -254,14 +277,19 @@ pub(super) fn reapply(fd: BorrowedFd<'_>, fact: &Fact<'_>) -> io::Result<()> {
         return Ok(set_tcp_congestion(fd, fact.value)?);
     }
     let mut all = all_groups();
-    let found =
-        all.find_map(|group| Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?)));
+    let found = all.find_map(|group| {
+        Some((group.level, *group.options.iter().find(|spec| spec.0 == fact.name)?))
+    });
     let (level, spec) = found.ok_or_else(|| fact.malformed())?;
     let wanted = fact.list::<i32>()?;
     if PRIVILEGED.contains(&fact.name) || read(fd, level, spec)? == wanted {
         return Ok(());
     }
-    socket::set(fd, (level, spec.1), &wanted.into_iter().flat_map(i32::to_ne_bytes).collect::<Vec<_>>())
+    socket::set(
+        fd,
+        (level, spec.1),
+        &wanted.into_iter().flat_map(i32::to_ne_bytes).collect::<Vec<_>>(),
+    )
 }
 
 fn read(fd: BorrowedFd<'_>, level: i32, (_, number, usual): OptionSpec) -> io::Result<Vec<i32>> {
@@ -270,7 +298,9 @@ fn read(fd: BorrowedFd<'_>, level: i32, (_, number, usual): OptionSpec) -> io::R
     let mut value: Vec<i32> = bytes.as_chunks().0.iter().copied().map(i32::from_ne_bytes).collect();
     match (level, number) {
         // On a TCP socket, the two lowest bits (ECN) are managed by TCP.
-        (IPPROTO_IP, libc::IP_TOS) | (IPPROTO_IPV6, libc::IPV6_TCLASS) if tcp_congestion(fd).is_ok() => {
+        (IPPROTO_IP, libc::IP_TOS) | (IPPROTO_IPV6, libc::IPV6_TCLASS)
+            if tcp_congestion(fd).is_ok() =>
+        {
             value[0] &= !3
         }
         // The kernel reports twice the size that was set.
@@ -295,9 +325,18 @@ mod tests {
             for kind in [SocketType::STREAM, SocketType::DGRAM] {
                 let fd = socket(family, kind, None).unwrap();
                 let mut noted = Snapshot::default();
-                record(&Socket::of(fd.as_fd()).unwrap(), FactSubject::Container, Side::Source, &mut noted);
-                let always = ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
-                assert!(noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)), "{noted:?}");
+                record(
+                    &Socket::of(fd.as_fd()).unwrap(),
+                    FactSubject::Container,
+                    Side::Source,
+                    &mut noted,
+                );
+                let always =
+                    ["IP_MULTICAST_ALL", "SO_SNDBUF", "SO_RCVBUF", "SO_REUSEPORT", "SO_BUF_LOCK"];
+                assert!(
+                    noted.facts(Row::SocketOptions).all(|fact| always.contains(&fact.name)),
+                    "{noted:?}"
+                );
                 assert!(noted.facts(Row::SocketOptions).next().is_some());
             }
         }
@@ -311,9 +350,17 @@ mod tests {
         (SOL_SOCKET, &[49, 73, 74], "hints about the host's CPUs, memory and routes"),
         (IPPROTO_IP, &[4, 5, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48], "detected"),
         (IPPROTO_IPV6, &[6, 20, 21, 27, 28, 42, 43, 44, 45, 46, 47, 48, 57], "detected"),
-        (IPPROTO_IPV6, &[24, 30, 32, 50, 70, 72], "about IPv6 routes, and a task has only its loopback"),
+        (
+            IPPROTO_IPV6,
+            &[24, 30, 32, 50, 70, 72],
+            "about IPv6 routes, and a task has only its loopback",
+        ),
         (IPPROTO_IPV6, &[1, 78], "they change the family, and IP_FREEBIND"),
-        (IPPROTO_TCP, &[13, 14, 31, 32, 38, 39, 40], "congestion control; keys and kTLS are detected"),
+        (
+            IPPROTO_TCP,
+            &[13, 14, 31, 32, 38, 39, 40],
+            "congestion control; keys and kTLS are detected",
+        ),
         (
             IPPROTO_TCP,
             &[12, 17, 21, 22, 30, 33],
@@ -354,7 +401,10 @@ mod tests {
                 for &option in &unknown {
                     let result = socket::set(fd.as_fd(), option, &1_i32.to_ne_bytes());
                     let errno = result.err().and_then(|error| error.raw_os_error());
-                    assert!(errno.is_some_and(|errno| REFUSALS.contains(&errno)), "{option:?}: {errno:?}");
+                    assert!(
+                        errno.is_some_and(|errno| REFUSALS.contains(&errno)),
+                        "{option:?}: {errno:?}"
+                    );
                 }
             }
         }

@@ -1,26 +1,28 @@
 //! Preserves the peer credentials (PID, UID, GID) of Unix sockets (`SO_PEERCRED`, unix(7)).
 //!
-//! The kernel records the caller of `connect`, `listen` or `socketpair`. CRIU makes these calls while all
-//! processes are still root, so a server that checks credentials would see every client as root.
+//! The kernel records the caller of `connect`, `listen` or `socketpair`. CRIU makes these calls
+//! while all processes are still root, so a server that checks credentials would see every client
+//! as root.
 //!
-//! - A **listener** updates its credentials when `listen` is called again, so its process repeats the call as
-//!   the original user.
+//! - A **listener** updates its credentials when `listen` is called again, so its process repeats
+//!   the call as the original user.
 //! - No system call updates a **connection**, so a BPF program on the container's cgroup overrides
-//!   `SO_PEERCRED` for these sockets. The program rejects `SO_PEERGROUPS` and `SO_PEERPIDFD` on them, because
-//!   the results would be wrong.
+//!   `SO_PEERCRED` for these sockets. The program rejects `SO_PEERGROUPS` and `SO_PEERPIDFD` on
+//!   them, because the results would be wrong.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 
+use dray_linux::bpf::{self, insn};
+use dray_process::inject::{InjectionSession, inject_syscalls};
+use dray_process::sys::socket;
+
 use super::Row;
 use super::container::Container;
 use super::options::Socket;
 use super::snapshot::{BACKLOG, Fact, FactSubject, Snapshot, join_values};
-use dray_linux::bpf::{self, insn};
-use dray_process::inject::{InjectionSession, inject_syscalls};
-use dray_process::sys::socket;
 
 const PEER: &str = "the peer (process, user, group)";
 const LISTENER: &str = "the listener (user, group)";
@@ -46,12 +48,16 @@ pub(super) fn record(
     Ok(())
 }
 
-/// Makes each restored process call `listen` again on its Unix listeners as the original user, so that
-/// clients see the right peer credentials. The processes must still have all capabilities, as they do in
-/// CRIU's `post-restore` hook.
-pub(super) fn restore_listener_credentials(had: &Snapshot, container: &Container) -> io::Result<()> {
+/// Makes each restored process call `listen` again on its Unix listeners as the original user, so
+/// that clients see the right peer credentials. The processes must still have all capabilities, as
+/// they do in CRIU's `post-restore` hook.
+pub(super) fn restore_listener_credentials(
+    had: &Snapshot,
+    container: &Container,
+) -> io::Result<()> {
     for fact in had.facts(Row::Peers).filter(|fact| fact.name == LISTENER) {
-        let (FactSubject::Descriptor(_, fd), [user, group]) = (fact.subject, fact.numbers::<u64, 2>()?)
+        let (FactSubject::Descriptor(_, fd), [user, group]) =
+            (fact.subject, fact.numbers::<u64, 2>()?)
         else {
             continue;
         };
@@ -68,9 +74,9 @@ pub(super) fn restore_listener_credentials(had: &Snapshot, container: &Container
             (libc::SYS_setresgid, [!0, 0, !0]),
         ];
         let relisten = |session: &mut InjectionSession| {
-            calls
-                .into_iter()
-                .try_for_each(|(call, [a, b, c])| session.syscall(call, [a, b, c, 0, 0, 0]).map(drop))
+            calls.into_iter().try_for_each(|(call, [a, b, c])| {
+                session.syscall(call, [a, b, c, 0, 0, 0]).map(drop)
+            })
         };
         inject_syscalls(container.pid_of(fact.subject)?, relisten).map_err(io::Error::other)?;
     }
@@ -95,8 +101,8 @@ pub(super) fn restore_peer_credentials(
     Ok(())
 }
 
-/// Returns a socket's peer credentials as seen inside the container, or `None` if the socket never had a
-/// peer.
+/// Returns a socket's peer credentials as seen inside the container, or `None` if the socket never
+/// had a peer.
 fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Option<Credentials>> {
     let mut bytes = [0; size_of::<Credentials>()];
     // Detect our BPF program: it rejects a short buffer, whereas the kernel truncates the result.
@@ -113,13 +119,14 @@ fn credentials(socket: BorrowedFd<'_>, container: &Container) -> io::Result<Opti
     })
 }
 
-/// Attaches the BPF program that overrides `SO_PEERCRED` to the container's cgroup, for the cgroup's
-/// lifetime. Returns the BPF map that holds each socket's replacement credentials.
+/// Attaches the BPF program that overrides `SO_PEERCRED` to the container's cgroup, for the
+/// cgroup's lifetime. Returns the BPF map that holds each socket's replacement credentials.
 fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
     let unified = cgroups.iter().find(|dir| dir.join("cgroup.events").exists());
     let lacking = || {
         io::Error::other(
-            "restoring Unix socket peer credentials requires cgroup v2, which is not mounted on this node",
+            "restoring Unix socket peer credentials requires cgroup v2, which is not mounted on \
+             this node",
         )
     };
     let cgroup = File::open(unified.ok_or_else(lacking)?)?;
@@ -128,9 +135,9 @@ fn install(cgroups: &[PathBuf]) -> io::Result<OwnedFd> {
     Ok(overrides)
 }
 
-/// Builds the BPF getsockopt(2) hook that overrides `SO_PEERCRED`. It runs after the kernel's own handler
-/// (Documentation/bpf/prog_cgroup_sockopt.rst). Its context has three pointers (`sk`, `optval`, `optval_end`)
-/// and three integers (`level`, `optname`, `optlen`).
+/// Builds the BPF getsockopt(2) hook that overrides `SO_PEERCRED`. It runs after the kernel's own
+/// handler (Documentation/bpf/prog_cgroup_sockopt.rst). Its context has three pointers (`sk`,
+/// `optval`, `optval_end`) and three integers (`level`, `optname`, `optlen`).
 fn program(overrides: i32) -> Vec<u64> {
     use bpf::code::{
         ADD, CALL, EXIT, IF_ABOVE, IF_EQUAL, IF_UNEQUAL, LOAD, LOAD_INT, MAP, MOVE, SET, STORE_INT,
@@ -139,8 +146,12 @@ fn program(overrides: i32) -> Vec<u64> {
     const SO_PEERGROUPS: i32 = 59;
     const SO_PEERPIDFD: i32 = 77;
     // Setting `optlen` to zero keeps the kernel's result.
-    let pass =
-        [insn(SET, 0, 0, 0, 0), insn(STORE_INT, 6, 0, 32, 0), insn(SET, 0, 0, 0, 1), insn(EXIT, 0, 0, 0, 0)];
+    let pass = [
+        insn(SET, 0, 0, 0, 0),
+        insn(STORE_INT, 6, 0, 32, 0),
+        insn(SET, 0, 0, 0, 1),
+        insn(EXIT, 0, 0, 0, 0),
+    ];
     let refuse = [insn(SET, 0, 0, 0, 0), insn(EXIT, 0, 0, 0, 0)];
     let copy = |at| [insn(LOAD_INT, 1, 0, at, 0), insn(STORE_INT, 2, 1, at, 0)];
     [
@@ -160,7 +171,12 @@ fn program(overrides: i32) -> Vec<u64> {
         &[insn(CALL, 0, 0, 0, SOCKET_STORAGE_GET), insn(IF_UNEQUAL, 0, 0, 4, 0)],
         &pass,
         // Refuse unless the option is `SO_PEERCRED` and the buffer fits the whole result.
-        &[insn(LOAD, 2, 6, 8, 0), insn(LOAD, 3, 6, 16, 0), insn(MOVE, 4, 2, 0, 0), insn(ADD, 4, 0, 0, 12)],
+        &[
+            insn(LOAD, 2, 6, 8, 0),
+            insn(LOAD, 3, 6, 16, 0),
+            insn(MOVE, 4, 2, 0, 0),
+            insn(ADD, 4, 0, 0, 12),
+        ],
         &[insn(IF_UNEQUAL, 7, 0, 9, libc::SO_PEERCRED), insn(IF_ABOVE, 4, 3, 8, 0)],
         &[copy(0), copy(4), copy(8)].concat(),
         &[insn(SET, 0, 0, 0, 1), insn(EXIT, 0, 0, 0, 0)],

@@ -1,7 +1,7 @@
 //! Reapplies state that CRIU loses to a restored container, from outside the container.
 //!
-//! A failure to reapply one recorded property isn't fatal by itself. The subsequent comparison with the
-//! original container detects what is still missing and reports the failure as the cause.
+//! A failure to reapply one recorded property isn't fatal by itself. The subsequent comparison with
+//! the original container detects what is still missing and reports the failure as the cause.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,9 +11,12 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{FileExt, fchown};
 use std::path::Path;
 
+use dray_linux::process::on_own_thread;
+use dray_process::inject::inject_syscalls;
+use dray_process::sys::sched;
 use rustix::fs::{
-    AtFlags, Gid, Mode, OFlags, Uid, chownat, fchmod, fcntl_getfl, fcntl_setfl, fstat, fstatfs, inotify,
-    readlinkat, symlinkat, unlinkat,
+    AtFlags, Gid, Mode, OFlags, Uid, chownat, fchmod, fcntl_getfl, fcntl_setfl, fstat, fstatfs,
+    inotify, readlinkat, symlinkat, unlinkat,
 };
 use rustix::io::ioctl_fionread;
 use rustix::net::{connect, connect_unspec, getsockname};
@@ -29,16 +32,14 @@ use super::snapshot::{Fact, FactSubject, Snapshot, join_values};
 use super::watches::read_all_but;
 use super::{Row, ipc, multicast, options, timers};
 use crate::proc::{Fields, ProcDir};
-use dray_linux::process::on_own_thread;
-use dray_process::inject::inject_syscalls;
-use dray_process::sys::sched;
 
-/// The first error from reapplying state that CRIU lost, per category of state and per process, thread or
-/// descriptor.
+/// The first error from reapplying state that CRIU lost, per category of state and per process,
+/// thread or descriptor.
 pub(super) type ReapplyErrors = BTreeMap<(Row, FactSubject), io::Error>;
 
-/// The capabilities needed to modify the container's processes. All others are dropped, so that the kernel
-/// refuses operations reserved for the host's root, such as raising a limit or loading a module.
+/// The capabilities needed to modify the container's processes. All others are dropped, so that the
+/// kernel refuses operations reserved for the host's root, such as raising a limit or loading a
+/// module.
 const REQUIRED_CAPABILITIES: CapabilitySet = CapabilitySet::SYS_PTRACE
     .union(CapabilitySet::SYS_NICE)
     .union(CapabilitySet::DAC_OVERRIDE)
@@ -51,8 +52,8 @@ const SOCKET_AND_PIPE_MAGICS: [i64; 2] = [0x534f_434b, 0x5049_5045];
 /// The size of an inotify event without a name.
 const EVENT_BYTES: u64 = 16;
 
-/// Caps the resource limits in a container's recorded state at this process's hard limits, which no container
-/// on this node may exceed.
+/// Caps the resource limits in a container's recorded state at this process's hard limits, which no
+/// container on this node may exceed.
 pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
     for fact in had.take(Row::Limits).facts(Row::Limits) {
         let own = resource(&fact).and_then(|resource| sched::limit(0, resource, None));
@@ -68,8 +69,8 @@ pub(super) fn clamp_limits(mut had: Snapshot) -> Snapshot {
     had
 }
 
-/// Makes each process restore the personality that `setarch` gave it. Call this in CRIU's `post-restore`
-/// hook.
+/// Makes each process restore the personality that `setarch` gave it. Call this in CRIU's
+/// `post-restore` hook.
 pub(super) fn restore_personalities(had: &Snapshot, container: &Container) -> io::Result<()> {
     /// `PER_LINUX32` and `UNAME26`, the only personality bits that the seccomp filter allows.
     const ALLOWED: u64 = 0x2_0008;
@@ -116,24 +117,32 @@ pub(super) fn reapply_all(
         each(Row::Queues, &mut |fact| {
             if fact.name == ERROR.1 { reset(resolver.descriptor(fact.subject)?) } else { Ok(()) }
         });
-        each(Row::Namespaces, &mut |fact| restore_dev_symlink(container.init, fact).and(ipc::reapply(fact)));
-        each(Row::Owners, &mut |fact| restore_owner(resolver.descriptor(fact.subject)?, fact, container));
+        each(Row::Namespaces, &mut |fact| {
+            restore_dev_symlink(container.init, fact).and(ipc::reapply(fact))
+        });
+        each(Row::Owners, &mut |fact| {
+            restore_owner(resolver.descriptor(fact.subject)?, fact, container)
+        });
         each(Row::SocketOptions, &mut |fact| {
             options::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
         });
         each(Row::Multicast, &mut |fact| {
             multicast::reapply(resolver.descriptor(fact.subject)?.as_fd(), fact)
         });
-        // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so drain all
-        // before overflowing any.
-        each(Row::UnreadEvents, &mut |fact| read_all_but(0, &container.fetch(fact.subject)?.into()));
-        each(Row::UnreadEvents, &mut |fact| overflow(&container.fetch(fact.subject)?.into(), scratch));
+        // Drain the inotify events that CRIU caused. Several descriptors may share one queue, so
+        // drain all before overflowing any.
+        each(Row::UnreadEvents, &mut |fact| {
+            read_all_but(0, &container.fetch(fact.subject)?.into())
+        });
+        each(Row::UnreadEvents, &mut |fact| {
+            overflow(&container.fetch(fact.subject)?.into(), scratch)
+        });
         Ok(failures)
     })?
 }
 
-/// Finds the restored file descriptor or thread that a recorded property belongs to. Caches the last
-/// descriptor, because the properties of one descriptor are consecutive.
+/// Finds the restored file descriptor or thread that a recorded property belongs to. Caches the
+/// last descriptor, because the properties of one descriptor are consecutive.
 struct SubjectResolver<'a> {
     container: &'a Container,
     open: Option<(FactSubject, OwnedFd)>,
@@ -143,7 +152,8 @@ struct SubjectResolver<'a> {
 impl SubjectResolver<'_> {
     fn descriptor(&mut self, subject: FactSubject) -> io::Result<&OwnedFd> {
         let known = self.open.take().filter(|open| open.0 == subject);
-        let open = known.map_or_else(|| self.container.fetch(subject).map(|fd| (subject, fd)), Ok)?;
+        let open =
+            known.map_or_else(|| self.container.fetch(subject).map(|fd| (subject, fd)), Ok)?;
         Ok(&self.open.insert(open).1)
     }
 
@@ -153,7 +163,8 @@ impl SubjectResolver<'_> {
         let FactSubject::Thread(process, thread) = subject else { return Ok(pid) };
         if !self.threads.contains_key(&process) {
             for tid in ProcDir::of(pid)?.subdir("task")?.numeric_entries()? {
-                self.threads.insert(Fields::of(&ProcDir::of(tid)?.read("status")?).innermost("NSpid"), tid);
+                self.threads
+                    .insert(Fields::of(&ProcDir::of(tid)?.read("status")?).innermost("NSpid"), tid);
             }
         }
         self.threads
@@ -164,11 +175,15 @@ impl SubjectResolver<'_> {
 }
 
 fn resource(fact: &Fact<'_>) -> io::Result<u32> {
-    (0..).zip(LIMITS).find(|limit| limit.1 == fact.name).map(|limit| limit.0).ok_or_else(|| fact.malformed())
+    (0..)
+        .zip(LIMITS)
+        .find(|limit| limit.1 == fact.name)
+        .map(|limit| limit.0)
+        .ok_or_else(|| fact.malformed())
 }
 
-/// Reapplies a resource limit to a restored process. This is needed because CRIU sets neither the soft nor
-/// the hard limit if the hard limit exceeds this node's.
+/// Reapplies a resource limit to a restored process. This is needed because CRIU sets neither the
+/// soft nor the hard limit if the hard limit exceeds this node's.
 fn limit(pid: i32, fact: &Fact<'_>) -> io::Result<()> {
     sched::limit(pid, resource(fact)?, Some(fact.numbers()?)).map(drop)
 }
@@ -184,13 +199,15 @@ fn tune(tid: i32, fact: &Fact<'_>) -> io::Result<()> {
         }
         IO_PRIORITY => sched::set_io_priority(tid, fact.numbers::<_, 1>()?[0]),
         TIMER_SLACK => fs::write(format!("/proc/{tid}/{TIMER_SLACK}"), fact.value),
-        COREDUMP_FILTER => fs::write(format!("/proc/{tid}/{COREDUMP_FILTER}"), format!("0x{}", fact.value)),
+        COREDUMP_FILTER => {
+            fs::write(format!("/proc/{tid}/{COREDUMP_FILTER}"), format!("0x{}", fact.value))
+        }
         _ => Err(fact.malformed()),
     }
 }
 
-/// Restores the owner and mode of a socket or pipe. CRIU creates sockets as root, and only sockets with the
-/// same owner can share a port (`SO_REUSEPORT`).
+/// Restores the owner and mode of a socket or pipe. CRIU creates sockets as root, and only sockets
+/// with the same owner can share a port (`SO_REUSEPORT`).
 fn restore_owner(fd: &OwnedFd, fact: &Fact<'_>, container: &Container) -> io::Result<()> {
     if !SOCKET_AND_PIPE_MAGICS.contains(&fstatfs(fd)?.f_type) {
         return Ok(());
@@ -217,11 +234,11 @@ fn restore_dev_symlink(init: i32, fact: &Fact<'_>) -> io::Result<()> {
     Ok(chownat(&dev, name, Some(user), Some(group), AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-/// Sets `ECONNRESET` as the pending error of a closed TCP socket. Without an error, a broken connection would
-/// look cleanly closed and a refused one would look established.
+/// Sets `ECONNRESET` as the pending error of a closed TCP socket. Without an error, a broken
+/// connection would look cleanly closed and a refused one would look established.
 ///
-/// The kernel sets this error when a connection attempt is aborted, so this function connects to port 0,
-/// where nothing listens, and disconnects.
+/// The kernel sets this error when a connection attempt is aborted, so this function connects to
+/// port 0, where nothing listens, and disconnects.
 fn reset(socket: &OwnedFd) -> io::Result<()> {
     let mut nobody = SocketAddr::try_from(getsockname(socket)?)?;
     nobody.set_port(0);
@@ -234,11 +251,11 @@ fn reset(socket: &OwnedFd) -> io::Result<()> {
     Ok(connect_unspec(socket).and(fcntl_setfl(socket, flags))?)
 }
 
-/// Leaves a single `IN_Q_OVERFLOW` event in an inotify queue, which tells the application that it missed
-/// events (inotify(7)).
+/// Leaves a single `IN_Q_OVERFLOW` event in an inotify queue, which tells the application that it
+/// missed events (inotify(7)).
 ///
-/// Events can't be injected, so this function fills the queue until it overflows and then drains all earlier
-/// events.
+/// Events can't be injected, so this function fills the queue until it overflows and then drains
+/// all earlier events.
 fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     if ioctl_fionread(queue)? > 0 {
         return Ok(());
@@ -247,12 +264,13 @@ fn overflow(queue: &File, scratch: &Path) -> io::Result<()> {
     let capacity: u64 = capacity.trim().parse().map_err(io::Error::other)?;
     let path = scratch.join("overflow");
     let file = File::create_new(&path)?;
-    let watch = inotify::add_watch(queue, &path, inotify::WatchFlags::ACCESS | inotify::WatchFlags::MODIFY);
+    let watch =
+        inotify::add_watch(queue, &path, inotify::WatchFlags::ACCESS | inotify::WatchFlags::MODIFY);
     fs::remove_file(&path)?;
     let watch = watch?;
     // The kernel coalesces identical consecutive events, so alternate between writes and reads.
-    let filled =
-        (0..=capacity / 2).try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
+    let filled = (0..=capacity / 2)
+        .try_for_each(|_| file.write_all_at(&[0], 0).and(file.read_exact_at(&mut [0], 0)));
     inotify::remove_watch(queue, watch)?;
     filled?;
     read_all_but(EVENT_BYTES, queue)

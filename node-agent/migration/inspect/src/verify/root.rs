@@ -1,23 +1,26 @@
-//! Restores the root directory of an init process that has called chroot(2). CRIU can't dump one, so it was shown the
-//! root of the mount namespace instead.
+//! Restores the root directory of an init process that has called chroot(2). CRIU can't dump one,
+//! so it was shown the root of the mount namespace instead.
 
 use std::io;
+
+use dray_linux::mount_view::is_chrooted;
+use dray_process::inject::{InjectionSession, inject_syscalls};
+use dray_process::ranges::PAGE_BYTES;
 
 use super::Row;
 use super::container::{Container, directory};
 use super::inspect::process::ROOT;
 use super::snapshot::{FactSubject, Snapshot};
-use dray_linux::mount_view::is_chrooted;
-use dray_process::inject::{InjectionSession, inject_syscalls};
-use dray_process::ranges::PAGE_BYTES;
 
-/// Makes the init process call chroot(2) again. It must still have all capabilities, as in CRIU's `post-restore` hook.
+/// Makes the init process call chroot(2) again. It must still have all capabilities, as in CRIU's
+/// `post-restore` hook.
 pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
     let init = FactSubject::Process(container.id_of(container.init));
     let Some(root) = had.value(Row::Directories, init, ROOT).filter(|root| *root != "/") else {
         return Ok(());
     };
-    // The path is untrusted. A symlink in it could lead through `/proc` to one of CRIU's directories.
+    // The path is untrusted. A symlink in it could lead through `/proc` to one of CRIU's
+    // directories.
     directory(container.init, root)?;
     if is_chrooted(container.init) || !root.starts_with('/') || root.len() as u64 >= PAGE_BYTES {
         return Err(io::ErrorKind::InvalidFilename.into());
@@ -26,5 +29,6 @@ pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
         session.write(page, format!("{root}\0").as_bytes())?;
         session.syscall(libc::SYS_chroot, [page, 0, 0, 0, 0, 0]).map(drop)
     };
-    inject_syscalls(container.init, |session| session.with_scratch_page(chroot)).map_err(io::Error::other)
+    inject_syscalls(container.init, |session| session.with_scratch_page(chroot))
+        .map_err(io::Error::other)
 }

@@ -5,11 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fs, io};
 
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_process::kernel::{KernelThread, SemaphoreAdjustment};
+
 use super::Row;
 use super::container::Container;
 use super::snapshot::{FactSubject, Snapshot};
-use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
-use dray_process::kernel::{KernelThread, SemaphoreAdjustment};
 
 const ADJUSTMENT: &str = "set, semaphore and amount of a SEM_UNDO adjustment";
 
@@ -27,14 +28,18 @@ pub(super) fn record(container: &Container, into: &mut Snapshot) -> io::Result<(
     let mut seen = BTreeSet::new();
     for process in &container.processes {
         let threads = KernelThread::all_of(process.pid)?;
-        let lists = threads.into_iter().map(KernelThread::undo_list).collect::<io::Result<BTreeSet<_>>>()?;
+        let lists = threads
+            .into_iter()
+            .map(KernelThread::undo_list)
+            .collect::<io::Result<BTreeSet<_>>>()?;
 
         for list in lists.iter().flatten() {
             let adjustments = list.adjustments(&sizes)?;
             // CRIU gives each process one list of its own.
             if !adjustments.is_empty() && (lists.len() > 1 || !seen.insert(*list)) {
                 return Err(io::Error::other(format!(
-                    "process {} shares its SEM_UNDO adjustments with another process, or not among its threads",
+                    "process {} shares its SEM_UNDO adjustments with another process, or not \
+                     among its threads",
                     process.id
                 )));
             }
@@ -54,7 +59,10 @@ fn set_sizes() -> io::Result<BTreeMap<u32, u16>> {
     let mut sizes = BTreeMap::new();
     for line in fs::read_to_string("/proc/sysvipc/sem")?.lines().skip(1) {
         if let [_key, id, _mode, size, ..] = line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
-            sizes.insert(id.parse().map_err(io::Error::other)?, size.parse().map_err(io::Error::other)?);
+            sizes.insert(
+                id.parse().map_err(io::Error::other)?,
+                size.parse().map_err(io::Error::other)?,
+            );
         }
     }
 
@@ -88,7 +96,8 @@ fn adjust(
 ) -> Result<(), InjectError> {
     let SemaphoreAdjustment { set, index, amount } = adjustment;
     let lasting = [index.cast_signed(), amount, IPC_NOWAIT].map(i16::to_ne_bytes);
-    let undone = [index.cast_signed(), amount.wrapping_neg(), IPC_NOWAIT | SEM_UNDO].map(i16::to_ne_bytes);
+    let undone =
+        [index.cast_signed(), amount.wrapping_neg(), IPC_NOWAIT | SEM_UNDO].map(i16::to_ne_bytes);
     let arguments = [set.into(), page, 2, 0, 0, 0];
 
     session.write(page, [lasting, undone].concat().as_flattened())?;

@@ -1,9 +1,10 @@
-//! A snapshot of a container's kernel state, for comparison before and after a migration. It is a set of
-//! facts: named properties such as a socket option. Does no I/O except for reading the snapshot file.
+//! A snapshot of a container's kernel state, for comparison before and after a migration. It is a
+//! set of facts: named properties such as a socket option. Does no I/O except for reading the
+//! snapshot file.
 //!
-//! Facts are text, use IDs as seen inside the container, and contain nothing specific to a node. **Their
-//! exact wording is part of the protocol**, because agents of different versions compare them. Adding a
-//! category or fact requires a new transfer protocol version.
+//! Facts are text, use IDs as seen inside the container, and contain nothing specific to a node.
+//! **Their exact wording is part of the protocol**, because agents of different versions compare
+//! them. Adding a category or fact requires a new transfer protocol version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
@@ -11,12 +12,12 @@ use std::path::Path;
 use std::str::FromStr;
 use std::{fs, io};
 
+use dray_process::vmas::VM_FLAG_NAMES;
 use serde::{Deserialize, Serialize};
 
 use super::Row;
 use crate::proc::ProcDir;
 use crate::validation::AddedRestriction;
-use dray_process::vmas::VM_FLAG_NAMES;
 
 /// The names under which a thread's name and a file descriptor's symlink target are recorded.
 pub(super) const NAME: &str = "name";
@@ -27,8 +28,8 @@ pub(super) const BACKLOG: &str = "the backlog";
 /// Maximum number of characters of a recorded property's name or value to show in an error message.
 const SHOWN_CHARACTERS_MAX: usize = 100;
 
-/// The container, process, thread or file descriptor that a recorded property (a fact) describes. The first
-/// number in each variant is the PID inside the container.
+/// The container, process, thread or file descriptor that a recorded property (a fact) describes.
+/// The first number in each variant is the PID inside the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum FactSubject {
@@ -56,16 +57,24 @@ pub(super) struct Difference<'a> {
     is: Option<&'a str>,
 }
 
-/// All recorded properties (facts) of a container's kernel state. They are stored as lines of tab-separated
-/// name and value, so that comparing a thousand equal facts takes one string comparison.
+/// All recorded properties (facts) of a container's kernel state. They are stored as lines of
+/// tab-separated name and value, so that comparing a thousand equal facts takes one string
+/// comparison.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Snapshot(BTreeMap<(Row, FactSubject), String>);
 
 impl Snapshot {
-    /// Records one property of the container's state. Neither `name` nor `value` may contain a newline, and
-    /// `name` must not contain a tab.
-    pub(super) fn record(&mut self, row: Row, subject: FactSubject, name: impl Display, value: impl Display) {
-        let _strings_take_everything = writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
+    /// Records one property of the container's state. Neither `name` nor `value` may contain a
+    /// newline, and `name` must not contain a tab.
+    pub(super) fn record(
+        &mut self,
+        row: Row,
+        subject: FactSubject,
+        name: impl Display,
+        value: impl Display,
+    ) {
+        let _strings_take_everything =
+            writeln!(self.0.entry((row, subject)).or_default(), "{name}\t{value}");
     }
 
     /// Records a property of the container's namespaces.
@@ -81,14 +90,17 @@ impl Snapshot {
 
     /// Returns the recorded container properties in one category, such as socket options.
     pub(super) fn facts(&self, row: Row) -> impl Iterator<Item = Fact<'_>> {
-        let entries =
-            self.0.range((row, FactSubject::Container)..).take_while(move |((of, _), _)| *of == row);
+        let entries = self
+            .0
+            .range((row, FactSubject::Container)..)
+            .take_while(move |((of, _), _)| *of == row);
         entries.flat_map(|(&(_, subject), lines)| {
             pairs(lines).map(move |(name, value)| Fact { subject, name, value })
         })
     }
 
-    /// Removes and returns the recorded container properties in one category, such as resource limits.
+    /// Removes and returns the recorded container properties in one category, such as resource
+    /// limits.
     pub(super) fn take(&mut self, row: Row) -> Self {
         Self(self.0.extract_if(.., |(of, _), _| *of == row).collect())
     }
@@ -97,33 +109,54 @@ impl Snapshot {
         pairs(self.0.get(&(row, subject))?).find(|pair| pair.0 == name).map(|pair| pair.1)
     }
 
-    /// Returns the recorded container properties that are missing or different in `other`. Extra properties
-    /// in `other` are ignored; where extras matter, a count is recorded as a property of its own.
-    pub(super) fn missing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Difference<'a>> {
-        let both = self.0.iter().map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
+    /// Returns the recorded container properties that are missing or different in `other`. Extra
+    /// properties in `other` are ignored; where extras matter, a count is recorded as a property of
+    /// its own.
+    pub(super) fn missing_from<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = Difference<'a>> {
+        let both = self
+            .0
+            .iter()
+            .map(|(key, had)| (*key, had, other.0.get(key).map_or("", String::as_str)));
         both.filter(|(_, had, has)| had != has).flat_map(|((row, subject), had, has)| {
             let had: BTreeSet<_> = pairs(had).collect();
             let has: BTreeSet<_> = pairs(has).collect();
             let instead: BTreeMap<&str, &str> = has.difference(&had).copied().collect();
             let lost = had.difference(&has);
-            lost.map(|&(name, was)| Difference { row, subject, name, was, is: instead.get(name).copied() })
-                .collect::<Vec<_>>()
+            lost.map(|&(name, was)| Difference {
+                row,
+                subject,
+                name,
+                was,
+                is: instead.get(name).copied(),
+            })
+            .collect::<Vec<_>>()
         })
     }
 
-    /// Formats a difference between the original and the restored container, for example
-    /// `socket options of process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be lost`.
+    /// Formats a difference between the original and the restored container, for example `socket
+    /// options of process 7 (nginx), descriptor 5 (socket): TCP_USER_TIMEOUT was 30000 and would be
+    /// lost`.
     pub(super) fn describe(&self, difference: &Difference<'_>) -> String {
         let Difference { row, subject, name, was, is } = *difference;
         let lookup = |row, subject, name| sanitize(self.value(row, subject, name).unwrap_or("?"));
-        let process =
-            |id| format!("process {id} ({})", lookup(Row::Names, FactSubject::Thread(id, id), NAME));
+        let process = |id| {
+            format!("process {id} ({})", lookup(Row::Names, FactSubject::Thread(id, id), NAME))
+        };
         let who = match subject {
             FactSubject::Container => "the container".to_owned(),
-            FactSubject::Thread(id, thread) if thread != id => format!("{}, thread {thread}", process(id)),
+            FactSubject::Thread(id, thread) if thread != id => {
+                format!("{}, thread {thread}", process(id))
+            }
             FactSubject::Process(id) | FactSubject::Thread(id, _) => process(id),
             FactSubject::Descriptor(id, fd) => {
-                format!("{}, descriptor {fd} ({})", process(id), lookup(Row::Descriptors, subject, OBJECT))
+                format!(
+                    "{}, descriptor {fd} ({})",
+                    process(id),
+                    lookup(Row::Descriptors, subject, OBJECT)
+                )
             }
         };
         format!(
@@ -145,8 +178,8 @@ impl Snapshot {
 }
 
 impl Difference<'_> {
-    /// Returns whether this difference in a restored container is only the target node's kernel rounding a
-    /// socket timeout up to its tick length.
+    /// Returns whether this difference in a restored container is only the target node's kernel
+    /// rounding a socket timeout up to its tick length.
     pub(super) fn is_rounding(&self) -> bool {
         const TICK_US_MAX: i64 = 10_000;
         let micros = |value| {
@@ -173,13 +206,14 @@ impl Difference<'_> {
             && (names_deleted_link(self.was, is) || names_deleted_link(is, self.was))
     }
 
-    /// Returns whether this difference in a restored container is deliberate, because validation of the CRIU
-    /// images added `restriction`.
+    /// Returns whether this difference in a restored container is deliberate, because validation of
+    /// the CRIU images added `restriction`.
     pub(super) fn is_due_to(&self, restriction: &AddedRestriction) -> bool {
         let numbers = || [Some(self.was), self.is].map(|text| text?.parse::<u64>().ok());
         match restriction {
             AddedRestriction::SeccompFilter => {
-                self.name == "Seccomp_filters" && matches!(numbers(), [Some(was), Some(is)] if is > was)
+                self.name == "Seccomp_filters"
+                    && matches!(numbers(), [Some(was), Some(is)] if is > was)
             }
             AddedRestriction::MaskedOrReadOnly(_) => false,
         }
@@ -189,7 +223,10 @@ impl Difference<'_> {
 impl Fact<'_> {
     /// Parses the recorded property's value as a whitespace-separated list.
     pub(super) fn list<T: FromStr>(&self) -> io::Result<Vec<T>> {
-        self.value.split_ascii_whitespace().map(|word| word.parse().map_err(|_| self.malformed())).collect()
+        self.value
+            .split_ascii_whitespace()
+            .map(|word| word.parse().map_err(|_| self.malformed()))
+            .collect()
     }
 
     /// Parses the recorded property's value as a whitespace-separated list of exactly `N` items.
@@ -245,8 +282,10 @@ mod tests {
             }
             snapshot
         });
-        let found: Vec<_> = had.missing_from(&has).map(|difference| had.describe(&difference)).collect();
-        let wanted: Vec<_> = expected.iter().map(|end| format!("limits of process 7 (db): {end}")).collect();
+        let found: Vec<_> =
+            had.missing_from(&has).map(|difference| had.describe(&difference)).collect();
+        let wanted: Vec<_> =
+            expected.iter().map(|end| format!("limits of process 7 (db): {end}")).collect();
         assert_eq!(found, wanted);
     }
 

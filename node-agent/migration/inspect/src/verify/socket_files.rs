@@ -1,10 +1,10 @@
-//! Preserves the paths of Unix socket files. HAProxy, supervisord, ssh and the JVM bind a temporary path and
-//! then rename or link it. CRIU binds the temporary path again, wherever it now leads, so clients can't find
-//! the socket.
+//! Preserves the paths of Unix socket files. HAProxy, supervisord, ssh and the JVM bind a temporary
+//! path and then rename or link it. CRIU binds the temporary path again, wherever it now leads, so
+//! clients can't find the socket.
 //!
-//! The restored init process therefore renames the file. If the temporary path was unlinked, CRIU would
-//! unlink it again and the file could never be renamed, so the source node clears the socket's deleted flag
-//! in the CRIU images.
+//! The restored init process therefore renames the file. If the temporary path was unlinked, CRIU
+//! would unlink it again and the file could never be renamed, so the source node clears the
+//! socket's deleted flag in the CRIU images.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -13,18 +13,18 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
-
-use super::Row;
-use super::container::{Container, directory};
-use super::snapshot::{Fact, FactSubject, Snapshot};
-use crate::proc::ProcDir;
 use dray_criu::image::MAGIC_BYTES;
 use dray_criu::wire::{self, MalformedMessage, RawMessage};
 use dray_linux::process::{descriptors, duplicate_fd, pidfd};
 use dray_process::inject::{InjectionSession, inject_syscalls};
 use dray_process::ranges::PAGE_BYTES;
 use dray_process::sys::socket;
+use rustix::fs::{AtFlags, Dir, FileType, Stat, fstat, statat};
+
+use super::Row;
+use super::container::{Container, directory};
+use super::snapshot::{Fact, FactSubject, Snapshot};
+use crate::proc::ProcDir;
 
 const FILE: &str = "its file";
 
@@ -65,7 +65,8 @@ pub fn bound_sockets(init: i32, pids: &[i32]) -> io::Result<Vec<(OwnedFd, OsStri
     Ok(files)
 }
 
-/// Returns the inodes of the sockets whose bound path was unlinked after being hard-linked to another name.
+/// Returns the inodes of the sockets whose bound path was unlinked after being hard-linked to
+/// another name.
 pub(super) fn linked(has: &Snapshot, container: &Container) -> io::Result<BTreeSet<u64>> {
     let mut inodes = BTreeSet::new();
     for fact in named(has) {
@@ -77,15 +78,20 @@ pub(super) fn linked(has: &Snapshot, container: &Container) -> io::Result<BTreeS
     Ok(inodes)
 }
 
-/// Clears the deleted flag of these sockets in the CRIU images, so that CRIU keeps their bound paths.
+/// Clears the deleted flag of these sockets in the CRIU images, so that CRIU keeps their bound
+/// paths.
 pub(super) fn undelete(images: &Path, inodes: &BTreeSet<u64>) -> io::Result<()> {
     if inodes.is_empty() {
         return Ok(());
     }
     let image = fs::read(images.join(IMAGE))?;
     let (magic, body) = image.split_at_checked(MAGIC_BYTES).ok_or(io::ErrorKind::InvalidData)?;
-    let files: Result<Vec<_>, _> = wire::entries(body).map(|file| undeleted(file?, inodes)).collect();
-    fs::write(images.join(IMAGE), [magic, &wire::encode_body(&files.map_err(io::Error::other)?)].concat())
+    let files: Result<Vec<_>, _> =
+        wire::entries(body).map(|file| undeleted(file?, inodes)).collect();
+    fs::write(
+        images.join(IMAGE),
+        [magic, &wire::encode_body(&files.map_err(io::Error::other)?)].concat(),
+    )
 }
 
 fn undeleted<'a>(
@@ -103,11 +109,13 @@ fn undeleted<'a>(
     Ok(file)
 }
 
-/// Makes the restored container's init process rename Unix socket files to the paths they had before the
-/// dump. Init is used because other processes may have changed their root directory.
+/// Makes the restored container's init process rename Unix socket files to the paths they had
+/// before the dump. Init is used because other processes may have changed their root directory.
 pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result<()> {
     for fact in named(had) {
-        let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else { continue };
+        let Ok((bound, _)) = file(container.fetch(fact.subject)?.as_fd(), container.init) else {
+            continue;
+        };
         if bound == fact.value {
             continue;
         }
@@ -120,13 +128,15 @@ pub(super) fn restore_paths(had: &Snapshot, container: &Container) -> io::Result
             session.write(page, both.as_bytes())?;
             session.syscall(libc::SYS_rename, [page, page + bound.len() as u64 + 1, 0, 0, 0, 0])
         };
-        inject_syscalls(container.init, |session| session.with_scratch_page(rename)).map_err(|error| {
-            io::Error::other(format!(
-                "failed to rename socket {bound} to {:?}: {}",
-                fact.value,
-                dray_process::error::chain(&error)
-            ))
-        })?;
+        inject_syscalls(container.init, |session| session.with_scratch_page(rename)).map_err(
+            |error| {
+                io::Error::other(format!(
+                    "failed to rename socket {bound} to {:?}: {}",
+                    fact.value,
+                    dray_process::error::chain(&error)
+                ))
+            },
+        )?;
     }
     Ok(())
 }

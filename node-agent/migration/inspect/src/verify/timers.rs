@@ -1,20 +1,20 @@
 //! Records and restores whether a timerfd is armed (timerfd_create(2)).
 //!
-//! The kernel reports zero time remaining both for a disarmed timer and for one with an unread expiration.
-//! CRIU doesn't distinguish the two: it permanently stops a periodic timer that has an unread expiration, and
-//! it fires a disarmed absolute timer.
+//! The kernel reports zero time remaining both for a disarmed timer and for one with an unread
+//! expiration. CRIU doesn't distinguish the two: it permanently stops a periodic timer that has an
+//! unread expiration, and it fires a disarmed absolute timer.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
+use dray_process::sys::timer::{self, NEVER};
 use rustix::event::PollFlags;
 
 use super::Row;
 use super::container::Side;
 use super::poll::events;
 use super::snapshot::{Fact, FactSubject, Snapshot};
-use dray_process::sys::timer::{self, NEVER};
 
 const STATE: &str = "the timer";
 const REPEATING: &str = "repeating";
@@ -33,7 +33,8 @@ pub(super) fn record(
     if interval == NEVER && !is_absolute {
         return Ok(());
     }
-    let wait = if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
+    let wait =
+        if side == Side::Source || interval != NEVER { TICK_DELAY_MAX } else { Duration::ZERO };
     if left == NEVER && events(fd.as_fd(), PollFlags::IN, wait)?.is_empty() {
         into.record(Row::Timers, subject, STATE, DISARMED);
     } else if interval != NEVER {

@@ -1,7 +1,8 @@
 //! Keeps files that were created with `O_TMPFILE` linkable (open(2)).
 //!
-//! Applications write such a file, and then publish it with linkat(2). CRIU restores it as a deleted
-//! file, which the kernel refuses to link. So each is replaced with a copy in a new `O_TMPFILE`.
+//! Applications write such a file, and then publish it with linkat(2). CRIU restores it as a
+//! deleted file, which the kernel refuses to link. So each is replaced with a copy in a new
+//! `O_TMPFILE`.
 //!
 //! A file that has other users than its descriptors is left alone, because those users would keep
 //! the old file. The comparison then rolls the migration back.
@@ -12,6 +13,11 @@ use std::io::{self, Read, Seek};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, fchown};
 
+use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
+use dray_process::kernel::KernelThread;
+use dray_process::maps::{MapsLine, map_files_path};
+use dray_process::sys::process::has_open;
 use rustix::fs::{OFlags, SeekFrom, fcntl_getfl, fcntl_setfl, seek};
 use rustix::io::Errno;
 
@@ -19,11 +25,6 @@ use super::Row;
 use super::container::{Container, Process, directory};
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
-use dray_linux::process::{duplicate_fd, pidfd};
-use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
-use dray_process::kernel::KernelThread;
-use dray_process::maps::{MapsLine, map_files_path};
-use dray_process::sys::process::has_open;
 
 const LINKABLE: &str = "linking the O_TMPFILE";
 pub(super) const IN_FLIGHT: &str = "the number of descriptors in unread messages";
@@ -42,7 +43,12 @@ struct Holder {
 /// Records whether a descriptor's deleted file can be linked.
 pub(super) fn record(process: Process, fd: i32, into: &mut Snapshot) -> io::Result<()> {
     if KernelThread::get(process.pid)?.is_linkable(fd)? {
-        into.record(Row::Descriptors, FactSubject::Descriptor(process.id, fd), LINKABLE, "possible");
+        into.record(
+            Row::Descriptors,
+            FactSubject::Descriptor(process.id, fd),
+            LINKABLE,
+            "possible",
+        );
     }
 
     Ok(())
@@ -58,15 +64,19 @@ pub(super) fn restore(had: &Snapshot, container: &Container) -> io::Result<()> {
     let mapped = mapped_deleted_files(container)?;
     for (id, holders) in files {
         if !mapped.contains(&id) {
-            replace(&holders)
-                .map_err(|cause| io::Error::other(format!("failed to recreate an O_TMPFILE: {cause}")))?;
+            replace(&holders).map_err(|cause| {
+                io::Error::other(format!("failed to recreate an O_TMPFILE: {cause}"))
+            })?;
         }
     }
 
     Ok(())
 }
 
-fn linkable_files(had: &Snapshot, container: &Container) -> io::Result<BTreeMap<FileId, Vec<Holder>>> {
+fn linkable_files(
+    had: &Snapshot,
+    container: &Container,
+) -> io::Result<BTreeMap<FileId, Vec<Holder>>> {
     let mut files = BTreeMap::<FileId, Vec<Holder>>::new();
     for fact in had.facts(Row::Descriptors).filter(|fact| fact.name == LINKABLE) {
         let FactSubject::Descriptor(_, fd) = fact.subject else { return Err(fact.malformed()) };
@@ -87,7 +97,9 @@ fn mapped_deleted_files(container: &Container) -> io::Result<BTreeSet<FileId>> {
     let mut files = BTreeSet::new();
     for process in &container.processes {
         let maps = ProcDir::of(process.pid)?.read("maps")?;
-        for line in maps.lines().filter(|line| line.ends_with(" (deleted)")).filter_map(MapsLine::parse) {
+        for line in
+            maps.lines().filter(|line| line.ends_with(" (deleted)")).filter_map(MapsLine::parse)
+        {
             let file = fs::metadata(map_files_path(process.pid, line.span))?;
             files.insert((file.dev(), file.ino()));
         }
@@ -115,7 +127,8 @@ fn replace(holders: &[Holder]) -> io::Result<()> {
     fcntl_setfl(&new, flags)?;
 
     for holder in holders {
-        inject_syscalls(holder.pid, |session| install(session, &new, holder.fd)).map_err(io::Error::other)?;
+        inject_syscalls(holder.pid, |session| install(session, &new, holder.fd))
+            .map_err(io::Error::other)?;
     }
 
     Ok(())
@@ -130,7 +143,11 @@ fn nearest_directory(Holder { pid, fd }: Holder) -> io::Result<OwnedFd> {
 }
 
 /// Has the process create the file, so that the descriptor carries none of the node's privileges.
-fn create(session: &mut InjectionSession, dir: &OwnedFd, flags: OFlags) -> Result<OwnedFd, InjectError> {
+fn create(
+    session: &mut InjectionSession,
+    dir: &OwnedFd,
+    flags: OFlags,
+) -> Result<OwnedFd, InjectError> {
     let flags = OFlags::TMPFILE | (flags & (OFlags::ACCMODE | OFlags::SYNC));
     let dir = session.install_fd(dir.as_fd())?;
 
@@ -163,12 +180,15 @@ fn copy(old: &File, mut new: &File) -> io::Result<()> {
 
     fchown(new, Some(metadata.uid()), Some(metadata.gid()))?;
     new.set_permissions(metadata.permissions())?;
-    new.set_times(FileTimes::new().set_accessed(metadata.accessed()?).set_modified(metadata.modified()?))
+    new.set_times(
+        FileTimes::new().set_accessed(metadata.accessed()?).set_modified(metadata.modified()?),
+    )
 }
 
 /// Makes descriptor `fd` of the process refer to `file`.
 fn install(session: &mut InjectionSession, file: &File, fd: i32) -> Result<(), InjectError> {
-    let fd_flags = session.syscall(libc::SYS_fcntl, [register(fd), register(libc::F_GETFD), 0, 0, 0, 0])?;
+    let fd_flags =
+        session.syscall(libc::SYS_fcntl, [register(fd), register(libc::F_GETFD), 0, 0, 0, 0])?;
     let flags = if fd_flags == 0 { 0 } else { libc::O_CLOEXEC };
 
     let temporary = session.install_fd(file.as_fd())?;

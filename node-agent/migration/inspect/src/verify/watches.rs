@@ -6,6 +6,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
+use dray_fixups::watches;
+use dray_linux::process::{duplicate_fd, pidfd};
+use dray_process::sys::set_next_watch;
 use rustix::fs::inotify::{self, WatchFlags};
 use rustix::io::ioctl_fionread;
 
@@ -13,9 +16,6 @@ use super::Row;
 use super::container::{Container, directory};
 use super::snapshot::{FactSubject, Snapshot};
 use crate::proc::ProcDir;
-use dray_fixups::watches;
-use dray_linux::process::{duplicate_fd, pidfd};
-use dray_process::sys::set_next_watch;
 
 const WATCH: &str = "number and inode of a watch";
 
@@ -28,7 +28,12 @@ struct Watch {
     mask: u32,
 }
 
-pub(super) fn record(container: &Container, subject: FactSubject, fdinfo: &str, into: &mut Snapshot) {
+pub(super) fn record(
+    container: &Container,
+    subject: FactSubject,
+    fdinfo: &str,
+    into: &mut Snapshot,
+) {
     for Watch { number, device, inode, .. } in fdinfo.lines().filter_map(Watch::parse) {
         if container.compares_inodes_on(device) {
             into.record(Row::Inodes, subject, WATCH, format_args!("{number} {inode}"));
@@ -75,8 +80,10 @@ pub(super) fn read_all_but(bytes: u64, queue: &File) -> io::Result<()> {
 impl Watch {
     fn parse(line: &str) -> Option<Self> {
         let (device, inode) = watches::inode(line)?;
-        let field =
-            |name| line.split(' ').find_map(|field| u32::from_str_radix(field.strip_prefix(name)?, 16).ok());
+        let field = |name| {
+            line.split(' ')
+                .find_map(|field| u32::from_str_radix(field.strip_prefix(name)?, 16).ok())
+        };
 
         Some(Self {
             number: field("wd:")?.cast_signed(),

@@ -1,14 +1,15 @@
-//! Reads raw `/proc/PID/pagemap` entries, for kernels without the `PAGEMAP_SCAN` ioctl and for soft-dirty
-//! bits. A soft-dirty bit shows that a page was written since the bits were last cleared
+//! Reads raw `/proc/PID/pagemap` entries, for kernels without the `PAGEMAP_SCAN` ioctl and for
+//! soft-dirty bits. A soft-dirty bit shows that a page was written since the bits were last cleared
 //! (Documentation/admin-guide/mm/soft-dirty.rst).
 
 use std::fs::{self, File};
 use std::io;
 use std::sync::OnceLock;
 
-use super::frames::UNKNOWN_PFN;
 use dray_process::ranges::Span;
 use dray_process::sys::pagemap;
+
+use super::frames::UNKNOWN_PFN;
 
 const PRESENT: u64 = 1 << 63;
 const SWAPPED: u64 = 1 << 62;
@@ -23,8 +24,8 @@ const FRAME: u64 = (1 << 55) - 1;
 pub(super) struct PagemapEntry(u64);
 
 impl PagemapEntry {
-    /// Whether the page is private to the process and has content, in RAM or in swap. Guard pages don't
-    /// count, nor does the kernel's zero page if its PFN is visible to us.
+    /// Whether the page is private to the process and has content, in RAM or in swap. Guard pages
+    /// don't count, nor does the kernel's zero page if its PFN is visible to us.
     pub(super) fn is_present(self) -> bool {
         let is_guard = self.0 & pagemap::GUARD_ENTRY != 0;
         self.0 & (PRESENT | SWAPPED) != 0
@@ -46,7 +47,11 @@ impl PagemapEntry {
 }
 
 /// Calls `each` with the address and the entry of each page of `span`, in ascending order.
-pub(super) fn read(pagemap: &File, span: Span, mut each: impl FnMut(u64, PagemapEntry)) -> io::Result<()> {
+pub(super) fn read(
+    pagemap: &File,
+    span: Span,
+    mut each: impl FnMut(u64, PagemapEntry),
+) -> io::Result<()> {
     pagemap::for_each_entry(pagemap, span, |address, entry| each(address, PagemapEntry(entry)))
 }
 
@@ -73,7 +78,9 @@ fn zero_frame() -> u32 {
 /// Reads the pagemap entry for an address in the current process.
 fn own_entry(address: u64) -> io::Result<PagemapEntry> {
     let mut found = PagemapEntry(0);
-    read(&File::open("/proc/self/pagemap")?, Span::new(address, address + 1), |_, entry| found = entry)?;
+    read(&File::open("/proc/self/pagemap")?, Span::new(address, address + 1), |_, entry| {
+        found = entry
+    })?;
     Ok(found)
 }
 
@@ -122,6 +129,9 @@ mod tests {
     #[test]
     fn zero_page_is_not_present() {
         let entry = pagemap::with_zero_page(own_entry).unwrap().unwrap();
-        assert!(entry.0 & PRESENT != 0 && (entry.frame() == UNKNOWN_PFN || !entry.is_present()), "{entry:?}");
+        assert!(
+            entry.0 & PRESENT != 0 && (entry.frame() == UNKNOWN_PFN || !entry.is_present()),
+            "{entry:?}"
+        );
     }
 }

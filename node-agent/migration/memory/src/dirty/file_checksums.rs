@@ -1,26 +1,27 @@
-//! Finds the changed pages of a shared memory file by comparing each with the checksum of the target's copy.
+//! Finds the changed pages of a shared memory file by comparing each with the checksum of the
+//! target's copy.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
+use dray_process::sys::mapped::MappedFile;
+use dray_process::threads::map_in_parallel;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 
 use super::page_checksums::{page_checksum, zero_page_checksum};
 use super::read::read_padded;
-use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
-use dray_process::sys::mapped::MappedFile;
-use dray_process::threads::map_in_parallel;
 
 /// Number of pages to read and checksum at a time, chosen to fit in the CPU cache.
 const CHUNK_PAGES: usize = 64;
 /// Number of chunks, 32 MiB, that are worth another thread.
 const CHUNKS_PER_JOB: usize = 128;
 
-/// The checksums of a file's pages as last sent to the target, in groups of [`CHUNK_PAGES`]. Holes take no space,
-/// because a container can create a sparse file of many terabytes at no cost.
+/// The checksums of a file's pages as last sent to the target, in groups of [`CHUNK_PAGES`]. Holes
+/// take no space, because a container can create a sparse file of many terabytes at no cost.
 #[derive(Debug, Default)]
 pub struct FileChecksums(BTreeMap<usize, Box<[u64; CHUNK_PAGES]>>);
 
@@ -36,13 +37,15 @@ impl FileChecksums {
     /// Records what the target has at `offset`.
     pub fn record(&mut self, offset: u64, checksum: u64) {
         let page = bytes_to_pages(offset);
-        let group =
-            self.0.entry(page / CHUNK_PAGES).or_insert_with(|| Box::new([zero_page_checksum(); CHUNK_PAGES]));
+        let group = self
+            .0
+            .entry(page / CHUNK_PAGES)
+            .or_insert_with(|| Box::new([zero_page_checksum(); CHUNK_PAGES]));
         group[page % CHUNK_PAGES] = checksum;
     }
 
-    /// Compares the first `pages` of a file, through `mapped`, which must cover them. The target must then drop the pages
-    /// that aren't present, and after an error all of them.
+    /// Compares the first `pages` of a file, through `mapped`, which must cover them. The target
+    /// must then drop the pages that aren't present, and after an error all of them.
     pub fn compare(
         &mut self,
         file: &File,
@@ -83,8 +86,9 @@ impl FileChecksums {
         mapped: Option<&MappedFile>,
         chunks: &[Range<usize>],
     ) -> io::Result<Ranges> {
-        let parts =
-            map_in_parallel(chunks.chunks(CHUNKS_PER_JOB), |some| self.compare_chunks(file, mapped, some));
+        let parts = map_in_parallel(chunks.chunks(CHUNKS_PER_JOB), |some| {
+            self.compare_chunks(file, mapped, some)
+        });
         parts.into_iter().try_fold(Ranges::new(), |all, part| Ok(all.union(&part?)))
     }
 
@@ -99,7 +103,8 @@ impl FileChecksums {
         for chunk in chunks {
             let mut compare = |content: &[u8]| {
                 let pages = chunk.clone().zip(content.chunks_exact(PAGE));
-                let changed = pages.filter(|(page, content)| page_checksum(content) != self.get(*page));
+                let changed =
+                    pages.filter(|(page, content)| page_checksum(content) != self.get(*page));
                 for (page, _) in changed {
                     written.insert(span_of(page..page + 1));
                 }
@@ -116,13 +121,17 @@ impl FileChecksums {
     }
 
     fn get(&self, page: usize) -> u64 {
-        self.0.get(&(page / CHUNK_PAGES)).map_or_else(zero_page_checksum, |group| group[page % CHUNK_PAGES])
+        self.0
+            .get(&(page / CHUNK_PAGES))
+            .map_or_else(zero_page_checksum, |group| group[page % CHUNK_PAGES])
     }
 
     /// Records that the migration's target node has no data for `pages`.
     fn clear(&mut self, pages: Range<usize>) {
         let mut empty = Vec::new();
-        for (number, group) in self.0.range_mut(pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES)) {
+        for (number, group) in
+            self.0.range_mut(pages.start / CHUNK_PAGES..pages.end.div_ceil(CHUNK_PAGES))
+        {
             let first = number * CHUNK_PAGES;
             group[pages.start.saturating_sub(first)..CHUNK_PAGES.min(pages.end - first)]
                 .fill(zero_page_checksum());
@@ -149,9 +158,12 @@ fn next_data(file: &File, within: Range<usize>) -> io::Result<Option<Range<usize
         Err(Errno::NXIO) => Ok(None),
         Err(errno) => Err(io::Error::from(errno)),
     };
-    let Some(start) = seek(SeekFrom::Data(within.start as u64 * PAGE_BYTES))? else { return Ok(None) };
+    let Some(start) = seek(SeekFrom::Data(within.start as u64 * PAGE_BYTES))? else {
+        return Ok(None);
+    };
     let end = seek(SeekFrom::Hole(start))?.unwrap_or(start);
-    let data = bytes_to_pages(start)..bytes_to_pages(end.next_multiple_of(PAGE_BYTES)).min(within.end);
+    let data =
+        bytes_to_pages(start)..bytes_to_pages(end.next_multiple_of(PAGE_BYTES)).min(within.end);
     Ok(Some(data).filter(|data| !data.is_empty()))
 }
 

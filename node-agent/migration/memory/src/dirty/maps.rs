@@ -2,25 +2,27 @@
 
 use std::sync::OnceLock;
 
-use rustix::fs::{MemfdFlags, fstat, major, memfd_create, minor};
-
 use dray_process::maps::MapsLine;
 use dray_process::ranges::Span;
+use rustix::fs::{MemfdFlags, fstat, major, memfd_create, minor};
 
-/// Returns the private anonymous mappings in ascending order, except those that may be a previous kernel's
-/// vDSO.
+/// Returns the private anonymous mappings in ascending order, except those that may be a previous
+/// kernel's vDSO.
 pub(crate) fn private_anonymous(maps: &str) -> Vec<Span> {
     maps.lines().filter_map(parse_private_anonymous).collect()
 }
 
-/// Returns the first executable mapping. During a dump, CRIU temporarily writes a syscall instruction at its
-/// start.
+/// Returns the first executable mapping. During a dump, CRIU temporarily writes a syscall
+/// instruction at its start.
 pub(crate) fn first_executable(maps: &str) -> Option<Span> {
-    maps.lines().filter_map(MapsLine::parse).find(|line| line.permissions.contains('x')).map(|line| line.span)
+    maps.lines()
+        .filter_map(MapsLine::parse)
+        .find(|line| line.permissions.contains('x'))
+        .map(|line| line.span)
 }
 
-/// Returns the private, non-executable file mappings in ascending order. Their pages are file-backed until
-/// the process writes to them. Private huge pages count as such a mapping.
+/// Returns the private, non-executable file mappings in ascending order. Their pages are
+/// file-backed until the process writes to them. Private huge pages count as such a mapping.
 pub(crate) fn private_file_mappings(maps: &str) -> Vec<Span> {
     maps.lines().filter_map(parse_private_file).collect()
 }
@@ -48,7 +50,8 @@ pub(crate) fn segments(maps: &str) -> Vec<SharedMapping> {
 }
 
 fn segment(line: &str, device: &str) -> Option<SharedMapping> {
-    let MapsLine { span, permissions, offset, device: theirs, inode, name } = MapsLine::parse(line)?;
+    let MapsLine { span, permissions, offset, device: theirs, inode, name } =
+        MapsLine::parse(line)?;
     let nameless = ["/dev/zero (deleted)", "/memfd:", "/SYSV", "[anon_shmem:"];
     let is_ours = permissions.starts_with("rw")
         && permissions.ends_with('s')
@@ -58,13 +61,14 @@ fn segment(line: &str, device: &str) -> Option<SharedMapping> {
     is_ours.then_some(SharedMapping { id: segment_id(inode.parse().ok()?, name.as_bytes()), span })
 }
 
-/// Identifies shared memory while it exists: by its inode, except that System V segments are numbered separately.
+/// Identifies shared memory while it exists: by its inode, except that System V segments are
+/// numbered separately.
 pub(crate) fn segment_id(inode: u64, path: &[u8]) -> u64 {
     inode | u64::from(path.starts_with(b"/SYSV")) << 63
 }
 
-/// Whether `device` is the kernel's internal device for anonymous shared memory. Shared huge pages use a
-/// different device.
+/// Whether `device` is the kernel's internal device for anonymous shared memory. Shared huge pages
+/// use a different device.
 pub fn is_shared_memory(device: u64) -> bool {
     device_number() == Some(device)
 }
@@ -86,16 +90,16 @@ fn parse_private_anonymous(line: &str) -> Option<Span> {
 /// The size of the largest vDSO that any kernel has.
 const VDSO_BYTES: u64 = 16 << 10;
 
-/// Whether a mapping may be the vDSO of a previous kernel. A migrated process keeps its old vDSO as anonymous
-/// memory, which CRIU has patched with jumps to the current vDSO. Only CRIU knows which mapping that is, and
-/// it may put a real vDSO there on the next kernel. So every mapping that looks like one is left to CRIU;
-/// dumping other code of that size is cheap.
+/// Whether a mapping may be the vDSO of a previous kernel. A migrated process keeps its old vDSO as
+/// anonymous memory, which CRIU has patched with jumps to the current vDSO. Only CRIU knows which
+/// mapping that is, and it may put a real vDSO there on the next kernel. So every mapping that
+/// looks like one is left to CRIU; dumping other code of that size is cheap.
 pub fn may_be_old_vdso(permissions: &str, name: &str, span: Span) -> bool {
     permissions == "r-xp" && name.is_empty() && span.bytes() <= VDSO_BYTES
 }
 
-/// Whether a mapping's name denotes anonymous memory. Other bracketed names are kernel mappings: `[vdso]`,
-/// `[vvar]`, `[vsyscall]`, `[uprobes]`.
+/// Whether a mapping's name denotes anonymous memory. Other bracketed names are kernel mappings:
+/// `[vdso]`, `[vvar]`, `[vsyscall]`, `[uprobes]`.
 fn is_anonymous(name: &str) -> bool {
     name.is_empty() || name == "[heap]" || name == "[stack]" || name.starts_with("[anon:")
 }
@@ -152,8 +156,11 @@ ffffffffff600000-ffffffffff601000 --xp 00000000 00:00 0                  [vsysca
 
     #[test]
     fn system_v_segment_differs_from_memfd_with_same_inode() {
-        let id =
-            |name| segment(&format!("1000-2000 rw-s 00000000 00:01 7 {name} (deleted)"), "00:01").unwrap().id;
+        let id = |name| {
+            segment(&format!("1000-2000 rw-s 00000000 00:01 7 {name} (deleted)"), "00:01")
+                .unwrap()
+                .id
+        };
         assert_eq!(id("/memfd:/SYSV"), 7);
         assert_ne!(id("/SYSV0052e2c1"), 7);
     }
@@ -164,8 +171,14 @@ ffffffffff600000-ffffffffff601000 --xp 00000000 00:00 0                  [vsysca
             let found = SHARED.lines().filter_map(|line| segment(line, device));
             found.map(|segment| segment.span.start).collect()
         };
-        assert_eq!(starts("00:01"), [0x7f12_0000_0000, 0x7f12_1000_0000, 0x7f12_2000_0000, 0x7f12_3000_0000]);
+        assert_eq!(
+            starts("00:01"),
+            [0x7f12_0000_0000, 0x7f12_1000_0000, 0x7f12_2000_0000, 0x7f12_3000_0000]
+        );
         assert_eq!(starts("fe:00"), [0x7f12_6000_0000]);
-        assert_eq!(segments("7f1200000000-7f1200001000 rw-s 00000000 ff:ff 5 /memfd:x (deleted)"), []);
+        assert_eq!(
+            segments("7f1200000000-7f1200001000 rw-s 00000000 ff:ff 5 /memfd:x (deleted)"),
+            []
+        );
     }
 }

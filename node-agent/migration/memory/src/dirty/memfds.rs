@@ -1,8 +1,9 @@
-//! Pre-copies a container's large files without a name, however they are mapped: memfds, anonymous shared memory and shared
-//! huge pages, which CRIU treats as memfds, and deleted files. The transfer calls them all memfds.
+//! Pre-copies a container's large files without a name, however they are mapped: memfds, anonymous
+//! shared memory and shared huge pages, which CRIU treats as memfds, and deleted files. The
+//! transfer calls them all memfds.
 //!
-//! The target writes the pages straight into a new file ([`crate::pages::IncomingMemfd`]), so the freeze only has to
-//! compare them.
+//! The target writes the pages straight into a new file ([`crate::pages::IncomingMemfd`]), so the
+//! freeze only has to compare them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
@@ -13,6 +14,10 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use dray_linux::process::descriptors;
+use dray_process::bounded;
+use dray_process::maps::{MapsLine, map_files_path};
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges};
+use dray_process::sys::mapped::MappedFile;
 use procfs::Current as _;
 use rustix::fs::{Mode, OFlags, statfs};
 
@@ -22,14 +27,12 @@ use super::page_checksums::{page_checksum, zero_page_checksum};
 use super::read::{PageBatch, PageReadError, PageReadOutcome, read_file_pages};
 use super::{MemfdScan, MountPoints, PRECOPIED_FILE_BYTES_MIN, ScanError};
 use crate::pages::{FIRST_MEMFD_NUMBER, MEMFDS_MAX, MemfdKind, MemfdOrigin};
-use dray_process::bounded;
-use dray_process::maps::{MapsLine, map_files_path};
-use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges};
-use dray_process::sys::mapped::MappedFile;
 
-/// A larger file is read without a mapping, so that sparse files can't use up the agent's address space.
+/// A larger file is read without a mapping, so that sparse files can't use up the agent's address
+/// space.
 const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;
-/// The pathnames of anonymous shared memory and huge pages, and the names that CRIU gives their memfds.
+/// The pathnames of anonymous shared memory and huge pages, and the names that CRIU gives their
+/// memfds.
 const ANONYMOUS: [&[u8]; 2] = [b"/dev/zero", b"/anon_hugepage"];
 const DELETED: &str = " (deleted)";
 
@@ -42,36 +45,43 @@ pub(super) struct Memfds {
     pub(super) mounts: MountPoints,
 }
 
-/// The agent keeps no memfd open while the task runs: it would stay in the task's memory after the task has closed it.
+/// The agent keeps no memfd open while the task runs: it would stay in the task's memory after the
+/// task has closed it.
 #[derive(Debug)]
 struct Memfd {
     /// One of the task's descriptors or mappings in `/proc`.
     path: PathBuf,
     origin: MemfdOrigin,
     is_reported: bool,
-    /// The mapping of the last scan, if that was in the freeze. Unmapping would lengthen the freeze.
+    /// The mapping of the last scan, if that was in the freeze. Unmapping would lengthen the
+    /// freeze.
     mapped: Option<MappedFile>,
     sums: FileChecksums,
 }
 
 impl Memfds {
-    /// Finds the large memfds that the processes have open or mapped, and forgets the others. A memfd that this misses
-    /// is left to CRIU.
+    /// Finds the large memfds that the processes have open or mapped, and forgets the others. A
+    /// memfd that this misses is left to CRIU.
     pub(super) fn discover(&mut self, pids: &[i32]) {
         let mut large = BTreeMap::new();
         for path in pids.iter().flat_map(|pid| candidates(*pid)) {
             let Ok(file) = fs::metadata(&path) else { continue };
-            if file.blocks() * 512 >= PRECOPIED_FILE_BYTES_MIN || self.ids().any(|known| known == id(&file)) {
+            if file.blocks() * 512 >= PRECOPIED_FILE_BYTES_MIN
+                || self.ids().any(|known| known == id(&file))
+            {
                 large.entry(id(&file)).or_insert((file.blocks(), path));
             }
         }
-        self.all
-            .retain(|_, memfd| large.remove(&memfd.origin.id()).map(|(_, path)| memfd.path = path).is_some());
+        self.all.retain(|_, memfd| {
+            large.remove(&memfd.origin.id()).map(|(_, path)| memfd.path = path).is_some()
+        });
         let mut new: Vec<_> = large.into_values().collect();
         new.sort_unstable_by(|one, other| other.cmp(one));
         let new = new.into_iter().filter_map(|(_, path)| Memfd::at(path, &self.mounts));
         for memfd in new.take(MEMFDS_MAX - self.all.len()).collect::<Vec<_>>() {
-            if self.found < FIRST_MEMFD_NUMBER && !self.ids().any(|known| known == memfd.origin.id()) {
+            if self.found < FIRST_MEMFD_NUMBER
+                && !self.ids().any(|known| known == memfd.origin.id())
+            {
                 self.all.insert(FIRST_MEMFD_NUMBER + self.found, memfd);
                 self.found += 1;
             }
@@ -88,7 +98,8 @@ impl Memfds {
         self.all.values().map(|memfd| memfd.origin.id())
     }
 
-    /// Compares every memfd with the target's copy. Unless `is_exact`, one that is closed meanwhile counts as empty.
+    /// Compares every memfd with the target's copy. Unless `is_exact`, one that is closed meanwhile
+    /// counts as empty.
     pub(super) fn compare(&mut self, is_exact: bool) -> Result<Vec<MemfdScan>, ScanError> {
         let scan = |(&number, memfd): (&u32, &mut Memfd)| {
             let FilePages { present, written } = match memfd.compare(is_exact) {
@@ -112,13 +123,17 @@ impl Memfds {
         pages: &Ranges,
         sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
     ) -> Result<PageReadOutcome, PageReadError<E>> {
-        let memfd = self.all.get_mut(&number).ok_or(PageReadError::Memfd(io::ErrorKind::NotFound.into()))?;
-        let read = read_file_pages(&memfd.open().map_err(PageReadError::Memfd)?, pages, &mut |batch| {
-            for (offset, page) in batch.pages() {
-                memfd.sums.record(offset, page_checksum(page));
-            }
-            sink(batch)
-        })?;
+        let memfd = self
+            .all
+            .get_mut(&number)
+            .ok_or(PageReadError::Memfd(io::ErrorKind::NotFound.into()))?;
+        let read =
+            read_file_pages(&memfd.open().map_err(PageReadError::Memfd)?, pages, &mut |batch| {
+                for (offset, page) in batch.pages() {
+                    memfd.sums.record(offset, page_checksum(page));
+                }
+                sink(batch)
+            })?;
         for offset in read.zero.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             memfd.sums.record(offset, zero_page_checksum());
         }
@@ -145,7 +160,8 @@ fn id(file: &Metadata) -> [u64; 2] {
     [file.dev(), file.ino()]
 }
 
-/// Opens a link in `/proc`, if it still leads to the unnamed file with this device and inode number.
+/// Opens a link in `/proc`, if it still leads to the unnamed file with this device and inode
+/// number.
 pub fn open_unnamed(link: &Path, wanted: [u64; 2]) -> io::Result<File> {
     let same = open(link, |file, _| (id(file) == wanted).then_some(()));
     same.map(|(file, ())| file).ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -153,18 +169,27 @@ pub fn open_unnamed(link: &Path, wanted: [u64; 2]) -> io::Result<File> {
 
 /// Opens a regular file without a name, if `wanted` accepts its metadata and its path in `/proc`.
 fn open<T>(path: &Path, wanted: impl FnOnce(&Metadata, &Path) -> Option<T>) -> Option<(File, T)> {
-    // The descriptor may have been replaced by now, with a FIFO for example, so check the file before opening it.
+    // The descriptor may have been replaced by now, with a FIFO for example, so check the file
+    // before opening it.
     let pinned = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let path = PathBuf::from(format!("/proc/self/fd/{}", pinned.as_raw_fd()));
-    let found = wanted(&fs::metadata(&path).ok().filter(|file| file.is_file() && file.nlink() == 0)?, &path)?;
+    let found = wanted(
+        &fs::metadata(&path).ok().filter(|file| file.is_file() && file.nlink() == 0)?,
+        &path,
+    )?;
     // Without O_NONBLOCK, a lease on the file would block the call.
     Some((
-        File::options().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOATIME).open(&path).ok()?,
+        File::options()
+            .read(true)
+            .custom_flags(libc::O_NONBLOCK | libc::O_NOATIME)
+            .open(&path)
+            .ok()?,
         found,
     ))
 }
 
-/// Decides how the target recreates the file that is open at `path`. Returns `None` if that is left to CRIU.
+/// Decides how the target recreates the file that is open at `path`. Returns `None` if that is left
+/// to CRIU.
 fn origin(file: &Metadata, path: &Path, mounts: &MountPoints) -> Option<MemfdOrigin> {
     let link = fs::read_link(path).ok()?;
     let name = link.as_os_str().as_bytes().strip_suffix(DELETED.as_bytes())?;
@@ -174,7 +199,8 @@ fn origin(file: &Metadata, path: &Path, mounts: &MountPoints) -> Option<MemfdOri
         if is_huge && file.len() > huge_pool_bytes() {
             return None;
         }
-        let name = name.strip_prefix(b"/memfd:").or(ANONYMOUS.contains(&name).then_some(name))?.to_vec();
+        let name =
+            name.strip_prefix(b"/memfd:").or(ANONYMOUS.contains(&name).then_some(name))?.to_vec();
         MemfdKind::Memory { name, huge_page_bytes: if is_huge { file.blksize() } else { 0 } }
     } else {
         let (mount, is_transferred) = mounts.iter().rfind(|(point, _)| link.starts_with(point))?;
@@ -189,14 +215,21 @@ fn huge_pool_bytes() -> u64 {
 }
 
 impl Memfd {
-    /// Returns `None` for a binary or a script: a restore reopens the memfd, after which it couldn't be executed.
+    /// Returns `None` for a binary or a script: a restore reopens the memfd, after which it
+    /// couldn't be executed.
     fn at(path: PathBuf, mounts: &MountPoints) -> Option<Memfd> {
         let (file, origin) = open(&path, |file, pinned| origin(file, pinned, mounts))?;
         let mut magic = [0; 4];
         file.read_exact_at(&mut magic, 0)
             .ok()
             .filter(|()| magic != *b"\x7fELF" && !magic.starts_with(b"#!/"))?;
-        Some(Memfd { path, origin, is_reported: false, mapped: None, sums: FileChecksums::default() })
+        Some(Memfd {
+            path,
+            origin,
+            is_reported: false,
+            mapped: None,
+            sums: FileChecksums::default(),
+        })
     }
 
     fn open(&self) -> io::Result<File> {
@@ -210,8 +243,8 @@ impl Memfd {
         if self.origin.huge_page_bytes() > 0 && pages > bytes_to_pages(huge_pool_bytes()) {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        // Reading a hole through a mapping would fill it at the agent's expense. A running task could punch some, and
-        // those between huge pages can't be found.
+        // Reading a hole through a mapping would fill it at the agent's expense. A running task
+        // could punch some, and those between huge pages can't be found.
         if is_frozen && pages <= MAPPED_PAGES_MAX && self.origin.huge_page_bytes() == 0 {
             self.mapped = MappedFile::new(file.as_fd(), pages).ok();
         }
@@ -221,17 +254,20 @@ impl Memfd {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rustix::fs::{MemfdFlags, memfd_create};
+
+    use super::*;
 
     /// Returns how many descriptors and mappings this process has of the memfd `name`.
     fn references(name: &str) -> usize {
-        let is_ours =
-            |path: &PathBuf| fs::read_link(path).is_ok_and(|link| link.to_string_lossy().contains(name));
+        let is_ours = |path: &PathBuf| {
+            fs::read_link(path).is_ok_and(|link| link.to_string_lossy().contains(name))
+        };
         candidates(std::process::id().cast_signed()).into_iter().filter(is_ours).count()
     }
 
-    /// A reference would keep a closed memfd in the task's memory, and a mapping would fill holes that the task punches.
+    /// A reference would keep a closed memfd in the task's memory, and a mapping would fill holes
+    /// that the task punches.
     #[test]
     fn running_tasks_memfd_is_neither_held_nor_mapped() {
         let file = File::from(memfd_create("tracked", MemfdFlags::CLOEXEC).unwrap());
@@ -243,6 +279,9 @@ mod tests {
         assert_eq!(references("memfd:tracked"), 1);
         drop(file);
         assert!(!memfds.are_current() && memfds.compare(false).unwrap()[0].present.is_empty());
-        assert!(memfds.compare(true).is_err(), "a memfd that is lost in the freeze must fail the migration");
+        assert!(
+            memfds.compare(true).is_err(),
+            "a memfd that is lost in the freeze must fail the migration"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Notices mmap(2) of a file, through the records that the kernel writes for profilers (perf_event_open(2)).
+//! Notices mmap(2) of a file, through the records that the kernel writes for profilers
+//! (perf_event_open(2)).
 //!
 //! A mapping that is gone again leaves no other trace that a task couldn't avoid or erase.
 
@@ -145,7 +146,8 @@ mod tests {
         let (file, mapped) = watched_file(&mut log);
         let (noise, _) = watched_file(&mut log);
         // Filling a ring of the usual size would also fill those of concurrent tests.
-        log.rings = log.rings.into_iter().map(|ring| ring.into_counter().sampled(4096).unwrap()).collect();
+        log.rings =
+            log.rings.into_iter().map(|ring| ring.into_counter().sampled(4096).unwrap()).collect();
 
         for _ in 0..100 {
             map_briefly(&noise);

@@ -1,14 +1,14 @@
 //! Detects changed pages by checksum, for memory in which the kernel doesn't track writes.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::OnceLock;
 
 use dray_linux::checksum::ChecksumKey;
-use std::convert::Infallible;
-
-use super::read::{PageBatch, read_pages};
 use dray_process::ranges::{PAGE, Ranges, Span};
 use dray_process::threads::{THREADS_MAX, map_in_parallel};
+
+use super::read::{PageBatch, read_pages};
 
 /// Checksums of one process's pages as last sent to the migration's target node, keyed by address.
 #[derive(Debug, Default)]
@@ -20,18 +20,20 @@ impl PageChecksums {
         self.0.extend(pages.map(|(address, page)| (address, page_checksum(page))));
     }
 
-    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy of them.
+    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy
+    /// of them.
     pub(super) fn record_zero(&mut self, pages: &Ranges) {
         self.0.extend(addresses(pages).map(|address| (address, zero_page_checksum())));
     }
 
-    /// Returns those of `pages` that differ from the copy on the migration's target node. Drops the checksums
-    /// of addresses outside `pages`.
+    /// Returns those of `pages` that differ from the copy on the migration's target node. Drops the
+    /// checksums of addresses outside `pages`.
     pub(super) fn changed(&mut self, pid: i32, pages: &Ranges) -> Ranges {
         self.0.retain(|address, _| pages.contains(*address));
         let spans: Vec<Span> = pages.iter().collect();
         let parts = spans.chunks(spans.len().div_ceil(THREADS_MAX).max(1));
-        let same = map_in_parallel(parts, |part| self.unchanged(pid, &part.iter().copied().collect()));
+        let same =
+            map_in_parallel(parts, |part| self.unchanged(pid, &part.iter().copied().collect()));
         let same = same.iter().fold(Ranges::new(), |all, part| all.union(part));
         pages.subtract(&same)
     }
@@ -69,8 +71,8 @@ pub fn page_checksum(page: &[u8]) -> u64 {
     ChecksumKey::of_this_process().checksum(page)
 }
 
-/// Returns the checksum of a zero page, which also represents a page that the migration's target node doesn't
-/// have.
+/// Returns the checksum of a zero page, which also represents a page that the migration's target
+/// node doesn't have.
 pub fn zero_page_checksum() -> u64 {
     static CHECKSUM: OnceLock<u64> = OnceLock::new();
     *CHECKSUM.get_or_init(|| page_checksum(&[0; PAGE]))
@@ -84,7 +86,8 @@ mod tests {
         Ranges::from_iter([Span { start: number << 12, end: (number + 1) << 12 }])
     }
 
-    /// A device can write to a page without marking it dirty, so only the content reveals the change.
+    /// A device can write to a page without marking it dirty, so only the content reveals the
+    /// change.
     #[test]
     fn detects_changes_by_checksum() {
         let mut memory = vec![0_u8; 4 * PAGE];

@@ -5,14 +5,16 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::OnceLock;
 
-use super::entries;
-use super::frames::{FrameCursor, PageFrames};
 use dray_process::ranges::{Ranges, Span};
 use dray_process::sys::pagemap::{
     PageRegion, PagemapScan, category, flag, supported_guard_category, supports_categories,
 };
 
-/// Number of regions fetched per `PAGEMAP_SCAN` call. For more, the kernel would allocate several pages each time.
+use super::entries;
+use super::frames::{FrameCursor, PageFrames};
+
+/// Number of regions fetched per `PAGEMAP_SCAN` call. For more, the kernel would allocate several
+/// pages each time.
 const REGIONS_PER_SCAN: usize = 128;
 
 /// An open `/proc/PID/pagemap`. After an `exec`, it still refers to the old address space.
@@ -38,7 +40,11 @@ impl Pagemap {
     }
 
     /// Adds all present pages of `span` to `found` as dirty, and returns them.
-    pub(super) fn scan_all_dirty(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<Ranges> {
+    pub(super) fn scan_all_dirty(
+        &mut self,
+        span: Span,
+        found: &mut ScannedPages,
+    ) -> io::Result<Ranges> {
         let present = self.present(span)?;
         found.add(&present, &present);
         Ok(present)
@@ -48,8 +54,9 @@ impl Pagemap {
     fn present(&mut self, span: Span) -> io::Result<Ranges> {
         let mut present = Ranges::new();
         if can_scan() {
-            present_pages()
-                .for_each(&self.file, span, &mut self.regions, |region| present.insert(region.span()))?;
+            present_pages().for_each(&self.file, span, &mut self.regions, |region| {
+                present.insert(region.span())
+            })?;
         } else {
             entries::read(&self.file, span, |start, entry| {
                 if entry.is_present() {
@@ -60,9 +67,9 @@ impl Pagemap {
         Ok(present)
     }
 
-    /// Adds the copy-on-write pages of private file mappings to `found`, as present but not dirty. Writes to
-    /// them aren't tracked: write protection would leave markers in place of discarded pages, and those look
-    /// like swapped pages.
+    /// Adds the copy-on-write pages of private file mappings to `found`, as present but not dirty.
+    /// Writes to them aren't tracked: write protection would leave markers in place of discarded
+    /// pages, and those look like swapped pages.
     pub(super) fn scan_file_mappings(
         &mut self,
         mappings: &[Span],
@@ -83,9 +90,9 @@ impl Pagemap {
         Ok(())
     }
 
-    /// Adds the present and dirty pages of the address range `span` to `found`, and their page frame numbers
-    /// (PFNs) to `frames`. A page is dirty if its soft-dirty bit is set or its PFN has changed. Ranges that
-    /// share a `before` cursor must be in ascending order.
+    /// Adds the present and dirty pages of the address range `span` to `found`, and their page
+    /// frame numbers (PFNs) to `frames`. A page is dirty if its soft-dirty bit is set or its PFN
+    /// has changed. Ranges that share a `before` cursor must be in ascending order.
     pub(super) fn scan_soft_dirty(
         &self,
         span: Span,
@@ -108,8 +115,8 @@ impl Pagemap {
 
     /// Adds the pages of `span` to `found`, without protecting any.
     ///
-    /// Among the file mappings `files`, a discarded page leaves a marker that looks like a clean page
-    /// in swap. So those count as dirty.
+    /// Among the file mappings `files`, a discarded page leaves a marker that looks like a clean
+    /// page in swap. So those count as dirty.
     pub(super) fn scan_passively(
         &mut self,
         span: Span,
@@ -146,10 +153,14 @@ impl Pagemap {
         Ok(())
     }
 
-    /// Adds the pages of `span` to `found` and write-protects the dirty ones, atomically per page. Returns
-    /// false if part of the span isn't registered with the userfaultfd; nothing is added then, though some
-    /// pages may have been protected.
-    pub(super) fn scan_and_protect(&mut self, span: Span, found: &mut ScannedPages) -> io::Result<bool> {
+    /// Adds the pages of `span` to `found` and write-protects the dirty ones, atomically per page.
+    /// Returns false if part of the span isn't registered with the userfaultfd; nothing is added
+    /// then, though some pages may have been protected.
+    pub(super) fn scan_and_protect(
+        &mut self,
+        span: Span,
+        found: &mut ScannedPages,
+    ) -> io::Result<bool> {
         let scan = PagemapScan {
             flags: flag::PROTECT | flag::ALL_REGISTERED,
             return_mask: category::WRITTEN,
@@ -183,21 +194,26 @@ impl ScannedPages {
     }
 }
 
-/// Whether process `pid` has guard pages in `span`. Always false on kernels that don't report guard pages.
+/// Whether process `pid` has guard pages in `span`. Always false on kernels that don't report guard
+/// pages.
 pub(super) fn has_guard_pages(pid: i32, span: Span) -> io::Result<bool> {
     let guard = supported_guard_category();
     if guard == 0 {
         return Ok(false);
     }
     let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
-    let scan =
-        PagemapScan { category_mask: guard, return_mask: guard, max_pages: 1, ..PagemapScan::default() };
+    let scan = PagemapScan {
+        category_mask: guard,
+        return_mask: guard,
+        max_pages: 1,
+        ..PagemapScan::default()
+    };
     let (found, _) = scan.run(pagemap.as_fd(), span, &mut [PageRegion::default()])?;
     Ok(found > 0)
 }
 
-/// Builds a `PAGEMAP_SCAN` query for pages with private content, which excludes file-backed pages, the zero
-/// page and guard pages.
+/// Builds a `PAGEMAP_SCAN` query for pages with private content, which excludes file-backed pages,
+/// the zero page and guard pages.
 fn present_pages() -> PagemapScan {
     let unwanted = category::FILE | category::ZERO | supported_guard_category();
     PagemapScan {

@@ -5,11 +5,10 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read};
 
-use procfs::FromRead as _;
-use procfs::process::Stat;
-
 use dray_process::kernel::KernelThread;
 use dray_process::sys::process::compare_memory;
+use procfs::FromRead as _;
+use procfs::process::Stat;
 
 /// Identifies a process across PID reuse and `exec`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -22,7 +21,8 @@ pub(super) struct ProcessIdentity {
 }
 
 impl ProcessIdentity {
-    /// Reads the identity of process `pid`. Returns `None` for a zombie or a process that isn't 64-bit.
+    /// Reads the identity of process `pid`. Returns `None` for a zombie or a process that isn't
+    /// 64-bit.
     pub(super) fn read(pid: i32) -> io::Result<Option<Self>> {
         let stat = fs::read(format!("/proc/{pid}/stat"))?;
         let Some(identity) = Self::parse(&stat, container_pid(pid)?) else { return Ok(None) };
@@ -50,8 +50,8 @@ fn parse_container_pid(status: &str) -> Option<u32> {
     numbers.split_ascii_whitespace().next_back()?.parse().ok()
 }
 
-/// Whether the process runs a 64-bit executable. Only then can Dray inject syscalls (with ptrace) into the
-/// restored process on the target node.
+/// Whether the process runs a 64-bit executable. Only then can Dray inject syscalls (with ptrace)
+/// into the restored process on the target node.
 fn is_64_bit(pid: i32) -> io::Result<bool> {
     const CLASS_64: u8 = 2;
     let mut header = [0; 5];
@@ -74,13 +74,14 @@ pub fn sharing_address_space(pids: &[i32]) -> BTreeSet<i32> {
     sharing
 }
 
-/// Whether only a stopped process's own threads use its address space. A reader of `/proc` may count too.
+/// Whether only a stopped process's own threads use its address space. A reader of `/proc` may
+/// count too.
 pub(super) fn is_alone_in_memory(pid: i32) -> io::Result<bool> {
     Ok(!KernelThread::get(pid)?.is_memory_borrowed()?)
 }
 
-/// Binary-searches `ordered` for the address space of `pid`, like `slice::binary_search`. Returns `None` if a
-/// comparison fails.
+/// Binary-searches `ordered` for the address space of `pid`, like `slice::binary_search`. Returns
+/// `None` if a comparison fails.
 fn search(ordered: &[i32], pid: i32) -> Option<Result<usize, usize>> {
     let mut from = 0;
     let mut to = ordered.len();
@@ -99,8 +100,9 @@ fn search(ordered: &[i32], pid: i32) -> Option<Result<usize, usize>> {
 mod tests {
     use super::*;
 
-    const STAT: &str = "77 (a (b) c) S 1 77 77 0 -1 4194560 100 0 0 0 1 2 0 0 20 0 1 0 5555 1000 200 \
-        18446744073709551615 94000 95000 140000 0 0 0 0 0 0 0 0 0 17 1 0 0 0 0 0 96000 97000 98000 1 2 3 4 0";
+    const STAT: &str = "77 (a (b) c) S 1 77 77 0 -1 4194560 100 0 0 0 1 2 0 0 20 0 1 0 5555 1000 \
+                        200 18446744073709551615 94000 95000 140000 0 0 0 0 0 0 0 0 0 17 1 0 0 0 \
+                        0 0 96000 97000 98000 1 2 3 4 0";
 
     #[test]
     fn parses_start_time_and_stack() {
@@ -117,8 +119,8 @@ mod tests {
         assert!(ProcessIdentity::read(me).unwrap().is_some());
         let mut child = std::process::Command::new("sleep").arg("9").spawn().unwrap();
         let other = child.id().cast_signed();
-        // The child shares our address space until its `exec` completes, and `spawn` returns slightly before
-        // that.
+        // The child shares our address space until its `exec` completes, and `spawn` returns
+        // slightly before that.
         let is_alone = (0..1000).any(|_| {
             std::thread::yield_now();
             sharing_address_space(&[other, me]).is_empty()

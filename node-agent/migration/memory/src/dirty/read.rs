@@ -7,9 +7,8 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use thiserror::Error;
-
 use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
+use thiserror::Error;
 
 /// Maximum number of bytes per read of another process's memory. They fit in the CPU's cache.
 const BATCH_BYTES: u64 = 256 << 10;
@@ -22,8 +21,8 @@ const ZEROS: [u8; PAGE] = [0; PAGE];
 pub struct PageBatch<'a> {
     /// The address of the first page.
     pub address: u64,
-    /// The content of the memory pages. It includes all-zero pages only for file mappings; elsewhere they are
-    /// skipped.
+    /// The content of the memory pages. It includes all-zero pages only for file mappings;
+    /// elsewhere they are skipped.
     pub bytes: &'a [u8],
 }
 
@@ -39,11 +38,11 @@ impl<'a> PageBatch<'a> {
 pub struct PageReadOutcome {
     /// The memory pages that were read and passed to the caller's `sink` callback.
     pub delivered: Ranges,
-    /// The all-zero pages, which weren't passed to the caller's `sink` callback. The migration's target node
-    /// must discard any copy it has.
+    /// The all-zero pages, which weren't passed to the caller's `sink` callback. The migration's
+    /// target node must discard any copy it has.
     pub zero: Ranges,
-    /// The pages that couldn't be read. In a running process they were unmapped meanwhile: pass them to
-    /// [`super::DirtyPageTracker::mark_dirty`]. In a frozen process they indicate an error.
+    /// The pages that couldn't be read. In a running process they were unmapped meanwhile: pass
+    /// them to [`super::DirtyPageTracker::mark_dirty`]. In a frozen process they indicate an error.
     pub unread: Ranges,
 }
 
@@ -77,8 +76,8 @@ pub(super) fn is_process_gone(cause: &io::Error) -> bool {
         || cause.raw_os_error() == Some(libc::ESRCH)
 }
 
-/// Copies `pages` of the process with host PID `pid` to `sink`. Zero pages are skipped, except in the file
-/// mappings `files`, where the underlying file may have different content.
+/// Copies `pages` of the process with host PID `pid` to `sink`. Zero pages are skipped, except in
+/// the file mappings `files`, where the underlying file may have different content.
 ///
 /// # Errors
 /// Fails if the process has exited or `sink` fails.
@@ -88,14 +87,15 @@ pub fn read_pages<E>(
     files: &Ranges,
     sink: &mut dyn FnMut(PageBatch<'_>) -> Result<(), E>,
 ) -> Result<PageReadOutcome, PageReadError<E>> {
-    let memory =
-        File::open(format!("/proc/{pid}/mem")).map_err(|cause| PageReadError::Process { pid, cause })?;
+    let memory = File::open(format!("/proc/{pid}/mem"))
+        .map_err(|cause| PageReadError::Process { pid, cause })?;
     let mut buffer = buffer_for(pages);
 
     let mut read = PageReadOutcome::default();
     for piece in pages.iter().flat_map(pieces) {
         let content = &mut buffer[..size(piece.bytes())];
-        let unread = copy(&memory, piece, content).map_err(|cause| PageReadError::Process { pid, cause })?;
+        let unread =
+            copy(&memory, piece, content).map_err(|cause| PageReadError::Process { pid, cause })?;
         read.deliver(piece, content, (&unread, files), sink)?;
     }
 
@@ -112,7 +112,8 @@ pub fn read_file_pages<E>(
     let mut buffer = buffer_for(pages);
     let none = Ranges::new();
     for piece in pages.iter().flat_map(pieces) {
-        read_padded(file, &mut buffer[..size(piece.bytes())], piece.start).map_err(PageReadError::Memfd)?;
+        read_padded(file, &mut buffer[..size(piece.bytes())], piece.start)
+            .map_err(PageReadError::Memfd)?;
         read.deliver(piece, &buffer, (&none, &none), sink)?;
     }
     Ok(read)
@@ -177,8 +178,8 @@ impl PageReadOutcome {
     }
 }
 
-/// Groups the pages of `span` into contiguous ranges of the same kind: with content, zero or unreadable.
-/// `content` starts at the span's first page.
+/// Groups the pages of `span` into contiguous ranges of the same kind: with content, zero or
+/// unreadable. `content` starts at the span's first page.
 fn runs(span: Span, content: &[u8], (unread, files): (&Ranges, &Ranges)) -> Vec<(PageKind, Span)> {
     let mut runs: Vec<(PageKind, Span)> = Vec::new();
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(content.chunks_exact(PAGE)) {
@@ -206,7 +207,9 @@ fn copy(memory: &File, span: Span, into: &mut [u8]) -> io::Result<Ranges> {
     for (start, page) in (span.start..span.end).step_by(PAGE).zip(into.chunks_exact_mut(PAGE)) {
         match memory.read_exact_at(page, start) {
             Ok(()) => {}
-            Err(cause) if cause.raw_os_error() == Some(libc::EIO) => unread.insert(Span::page(start)),
+            Err(cause) if cause.raw_os_error() == Some(libc::EIO) => {
+                unread.insert(Span::page(start))
+            }
             Err(cause) => return Err(cause),
         }
     }

@@ -1,12 +1,17 @@
-//! Transfers shared memory as part of a process's memory: System V segments, and memory for which [`super::memfds`] is
-//! not worth it or not available.
+//! Transfers shared memory as part of a process's memory: System V segments, and memory for which
+//! [`super::memfds`] is not worth it or not available.
 //!
-//! Each segment is transferred through the first process that has mapped all of it writable and has no guard pages in
-//! it (those can be neither read nor written). If there is no such process, the segment is left to CRIU.
+//! Each segment is transferred through the first process that has mapped all of it writable and has
+//! no guard pages in it (those can be neither read nor written). If there is no such process, the
+//! segment is left to CRIU.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+
+use dray_process::bounded;
+use dray_process::maps::map_files_path;
+use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 use super::file_checksums::{FileChecksums, bytes_to_pages};
 use super::maps::segments;
@@ -14,9 +19,6 @@ use super::page_checksums::{page_checksum, zero_page_checksum};
 use super::pagemap::has_guard_pages;
 use super::read::PageBatch;
 use super::{ProcessScan, ScanError};
-use dray_process::bounded;
-use dray_process::maps::map_files_path;
-use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
 
 /// The anonymous shared memory segments of one container.
 #[derive(Debug, Default)]
@@ -36,21 +38,25 @@ struct Segment {
 }
 
 impl SharedMemory {
-    /// Picks the one process as part of whose memory each shared memory segment is migrated, and adds the
-    /// segment's mapping to that process's dirty-page scan result. Skips the inodes in `taken`.
+    /// Picks the one process as part of whose memory each shared memory segment is migrated, and
+    /// adds the segment's mapping to that process's dirty-page scan result. Skips the inodes in
+    /// `taken`.
     pub(super) fn assign_segments(&mut self, processes: &mut [ProcessScan], taken: &[u64]) {
         let mut before = std::mem::take(&mut self.segments);
         let mut processes: Vec<&mut ProcessScan> = processes.iter_mut().collect();
         processes.sort_unstable_by_key(|found| found.process);
         for found in processes {
-            // If the mappings are unreadable, the process has exited or its shared memory is left to CRIU.
-            let maps = bounded::read_to_string(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
+            // If the mappings are unreadable, the process has exited or its shared memory is left
+            // to CRIU.
+            let maps =
+                bounded::read_to_string(format!("/proc/{}/maps", found.pid)).unwrap_or_default();
             for mapped in segments(&maps) {
                 if self.segments.contains_key(&mapped.id) || taken.contains(&mapped.id) {
                     continue;
                 }
-                let is_same =
-                    |known: &Segment| !found.fresh && known.pid == found.pid && known.span == mapped.span;
+                let is_same = |known: &Segment| {
+                    !found.fresh && known.pid == found.pid && known.span == mapped.span
+                };
                 let known = before.remove(&mapped.id).filter(is_same);
                 let sums = known.map(|known| known.sums).unwrap_or_default();
                 let segment = Segment { pid: found.pid, span: mapped.span, sums };
@@ -62,14 +68,22 @@ impl SharedMemory {
         }
     }
 
-    /// Compares shared memory with the checksums of what the target node has, and adds the present and dirty
-    /// pages to `processes`. Read errors are ignored unless `is_exact` (the
-    /// container is frozen).
-    pub(super) fn compare(&mut self, processes: &mut [ProcessScan], is_exact: bool) -> Result<(), ScanError> {
+    /// Compares shared memory with the checksums of what the target node has, and adds the present
+    /// and dirty pages to `processes`. Read errors are ignored unless `is_exact` (the container is
+    /// frozen).
+    pub(super) fn compare(
+        &mut self,
+        processes: &mut [ProcessScan],
+        is_exact: bool,
+    ) -> Result<(), ScanError> {
         for segment in self.segments.values_mut() {
-            let Some(found) = processes.iter_mut().find(|found| found.pid == segment.pid) else { continue };
+            let Some(found) = processes.iter_mut().find(|found| found.pid == segment.pid) else {
+                continue;
+            };
             match segment.scan(found) {
-                Err(cause) if is_exact => return Err(ScanError::Process { pid: segment.pid, cause }),
+                Err(cause) if is_exact => {
+                    return Err(ScanError::Process { pid: segment.pid, cause });
+                }
                 // The process has exited. The next scan picks another one for the segment.
                 Ok(()) | Err(_) => {}
             }
@@ -84,7 +98,8 @@ impl SharedMemory {
         }
     }
 
-    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy of them.
+    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy
+    /// of them.
     pub(super) fn record_zero(&mut self, pid: i32, pages: &Ranges) {
         for address in pages.iter().flat_map(|span| (span.start..span.end).step_by(PAGE)) {
             self.record(pid, address, zero_page_checksum);
@@ -102,7 +117,8 @@ impl SharedMemory {
 }
 
 impl Segment {
-    /// Opens the shared memory segment through `/proc/PID/map_files`, and returns it with its size in pages.
+    /// Opens the shared memory segment through `/proc/PID/map_files`, and returns it with its size
+    /// in pages.
     fn open(&self) -> io::Result<(File, usize)> {
         let file = File::open(map_files_path(self.pid, self.span))?;
         let pages = bytes_to_pages(file.metadata()?.len().next_multiple_of(PAGE_BYTES));
@@ -115,8 +131,8 @@ impl Segment {
         Ok(pages <= bytes_to_pages(self.span.bytes()) && !has_guard_pages(self.pid, self.span)?)
     }
 
-    /// Compares the shared memory segment with the checksums of what the target node has, and adds its
-    /// present and dirty pages to `found`.
+    /// Compares the shared memory segment with the checksums of what the target node has, and adds
+    /// its present and dirty pages to `found`.
     fn scan(&mut self, found: &mut ProcessScan) -> io::Result<()> {
         let (file, pages) = self.open()?;
         // The file may have grown beyond the mapping since the segment was found.

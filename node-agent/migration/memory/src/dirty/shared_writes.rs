@@ -1,7 +1,7 @@
 //! Dirty tracking for a shared memory file, by write protection of every mapping of it (Linux 6.7).
 //!
-//! Absent pages are protected too, so a page that is written and then swapped out or dropped still shows.
-//! Other changes leave a trace, after which the caller must compare all pages:
+//! Absent pages are protected too, so a page that is written and then swapped out or dropped still
+//! shows. Other changes leave a trace, after which the caller must compare all pages:
 //!
 //! | change | trace |
 //! | --- | --- |
@@ -47,7 +47,8 @@ const MAPPED_PER_TABLE_BYTE: u64 = 512;
 /// The page tables may take this fraction of the file's data, and of the node's available memory.
 const TABLES_DIVISOR: u64 = 4;
 
-/// A process of the container, and its shared mappings of the file that are writable, or can be made so.
+/// A process of the container, and its shared mappings of the file that are writable, or can be
+/// made so.
 #[derive(Debug)]
 pub struct Mapper<'a> {
     pub tracker: &'a WriteTracker,
@@ -67,8 +68,8 @@ pub struct SharedWriteTracker {
 }
 
 impl SharedWriteTracker {
-    /// Starts tracking, after which the caller must compare all pages once. Returns `None` if that is
-    /// impossible, or not worth it.
+    /// Starts tracking, after which the caller must compare all pages once. Returns `None` if that
+    /// is impossible, or not worth it.
     pub fn start(file: &File, mappers: &[Mapper<'_>], log: &mut MmapLog) -> Option<Self> {
         let metadata = file.metadata().ok()?;
         if !is_worth_tracking(metadata.blocks() * 512, mappers) {
@@ -85,7 +86,8 @@ impl SharedWriteTracker {
         log.watch(&metadata).ok()?;
         let attribute_events = mark(file).ok()?;
 
-        let mut tracker = Self { mappings, inode, attribute_events, recent: RecentlyDirty::default() };
+        let mut tracker =
+            Self { mappings, inode, attribute_events, recent: RecentlyDirty::default() };
         let all = Span::new(0, metadata.len().next_multiple_of(PAGE_BYTES));
         tracker.note_direct_reads(&Ranges::from_iter([all]));
         tracker.is_only_writer(file, log).ok()?.then_some(tracker)
@@ -98,8 +100,8 @@ impl SharedWriteTracker {
         }
     }
 
-    /// Returns the written pages by offset, and protects them again. `None` means that a write may have
-    /// been missed, and that this tracker must be replaced.
+    /// Returns the written pages by offset, and protects them again. `None` means that a write may
+    /// have been missed, and that this tracker must be replaced.
     pub fn scan(&mut self, file: &File, log: &mut MmapLog) -> Option<Ranges> {
         let again = self.recent.pages_to_recheck(Instant::now());
         let written = self.written(file, log, flag::PROTECT)?;
@@ -129,7 +131,8 @@ impl SharedWriteTracker {
 
     fn has_all_mappings(&self) -> io::Result<bool> {
         let protected: usize = self.mappings.iter().map(|(_, vmas)| vmas.len()).sum();
-        let writable: usize = KernelStruct::read("inode", self.inode)?.get("i_data.i_mmap_writable")?;
+        let writable: usize =
+            KernelStruct::read("inode", self.inode)?.get("i_data.i_mmap_writable")?;
         Ok(writable == protected)
     }
 
@@ -140,14 +143,19 @@ impl SharedWriteTracker {
     }
 }
 
-/// Gives the file empty capabilities, and returns an inotify descriptor that reports later attribute changes.
+/// Gives the file empty capabilities, and returns an inotify descriptor that reports later
+/// attribute changes.
 fn mark(file: &File) -> io::Result<OwnedFd> {
     // These wait for a write in progress.
     SharedWriteTracker::unmark(file);
     fsetxattr(file, CAPABILITIES, NO_CAPABILITIES.as_flattened(), XattrFlags::CREATE)?;
 
     let events = inotify::init(inotify::CreateFlags::CLOEXEC)?;
-    inotify::add_watch(&events, format!("/proc/self/fd/{}", file.as_raw_fd()), inotify::WatchFlags::ATTRIB)?;
+    inotify::add_watch(
+        &events,
+        format!("/proc/self/fd/{}", file.as_raw_fd()),
+        inotify::WatchFlags::ATTRIB,
+    )?;
     Ok(events)
 }
 
@@ -163,10 +171,13 @@ fn is_worth_tracking(data_bytes: u64, mappers: &[Mapper<'_>]) -> bool {
     }
 
     let spans = mappers.iter().flat_map(|mapper| &mapper.spans);
-    let needed_bytes: u64 = spans.map(|span| span.bytes() / MAPPED_PER_TABLE_BYTE + PAGE_BYTES).sum();
-    let table_kib = |mapper: &Mapper<'_>| Process::new(mapper.tracker.pid()).ok()?.status().ok()?.vmpte;
+    let needed_bytes: u64 =
+        spans.map(|span| span.bytes() / MAPPED_PER_TABLE_BYTE + PAGE_BYTES).sum();
+    let table_kib =
+        |mapper: &Mapper<'_>| Process::new(mapper.tracker.pid()).ok()?.status().ok()?.vmpte;
     let existing_bytes = mappers.iter().filter_map(table_kib).sum::<u64>() * 1024;
-    let available_bytes = Meminfo::current().ok().and_then(|memory| memory.mem_available).unwrap_or(0);
+    let available_bytes =
+        Meminfo::current().ok().and_then(|memory| memory.mem_available).unwrap_or(0);
 
     needed_bytes.max(existing_bytes) <= data_bytes.min(available_bytes) / TABLES_DIVISOR
 }
@@ -178,8 +189,8 @@ fn list(pid: i32, spans: &[Span]) -> io::Result<Vec<Vma>> {
     Ok(vmas)
 }
 
-/// Returns the address of the file's inode, if all mappings count among its writable ones. The task may have
-/// replaced one since the caller found it.
+/// Returns the address of the file's inode, if all mappings count among its writable ones. The task
+/// may have replaced one since the caller found it.
 fn common_inode<'a>(vmas: impl Iterator<Item = &'a Vma>, file: &Metadata) -> Option<u64> {
     /// `VM_SHARED` and `VM_MAYWRITE`.
     const WRITABLE: u64 = 1 << 3 | 1 << 5;
@@ -214,8 +225,9 @@ fn written_by(pid: i32, vmas: &[Vma], flags: u64) -> Option<Ranges> {
     for vma in vmas {
         let first = vma.offset_pages.checked_mul(PAGE_BYTES)?;
         let offset = |address| first + (address - vma.start);
-        let mut add =
-            |region: &PageRegion| written.insert(Span::new(offset(region.start), offset(region.end)));
+        let mut add = |region: &PageRegion| {
+            written.insert(Span::new(offset(region.start), offset(region.end)))
+        };
         if *SKIPS_TABLES {
             empty.for_each(&pagemap, span_of(vma), &mut regions, &mut add).ok()?;
         }
@@ -236,7 +248,8 @@ fn written_pages(flags: u64) -> PagemapScan {
     }
 }
 
-/// `MADV_DONTNEED` frees a page table whose pages were all written. Older kernels don't report those.
+/// `MADV_DONTNEED` frees a page table whose pages were all written. Older kernels don't report
+/// those.
 fn skips_missing_tables() -> io::Result<bool> {
     const PAGES: u16 = 1024;
 
@@ -248,7 +261,11 @@ fn skips_missing_tables() -> io::Result<bool> {
     protect::register(uffd.as_fd(), untouched.span())?;
 
     let mut regions = [PageRegion::default()];
-    written_pages(0).run(File::open("/proc/self/pagemap")?.as_fd(), untouched.span(), &mut regions)?;
+    written_pages(0).run(
+        File::open("/proc/self/pagemap")?.as_fd(),
+        untouched.span(),
+        &mut regions,
+    )?;
     Ok(regions[0].span() != untouched.span())
 }
 

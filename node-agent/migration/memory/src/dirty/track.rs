@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
+use dray_process::freezer::Freezer;
+use dray_process::ranges::Ranges;
+use dray_process::threads::map_in_parallel;
+
 use super::direct::{may_have_pinned_pages, wait_for_reads};
 use super::maps::is_shared_memory;
 use super::memfds::Memfds;
@@ -11,12 +15,9 @@ use super::process::{ProcessIdentity, sharing_address_space};
 use super::shared::SharedMemory;
 use super::tracked::TrackedProcess;
 use super::{
-    DirtyPageTracker, DirtyTracking, MemoryScan, MountPoints, PageBatch, PageReadError, PageReadOutcome,
-    ProcessScan, ScanError,
+    DirtyPageTracker, DirtyTracking, MemoryScan, MountPoints, PageBatch, PageReadError,
+    PageReadOutcome, ProcessScan, ScanError,
 };
-use dray_process::freezer::Freezer;
-use dray_process::ranges::Ranges;
-use dray_process::threads::map_in_parallel;
 
 impl DirtyPageTracker {
     /// Creates a dirty-page tracker for the processes in the cgroup of `freezer`.
@@ -33,8 +34,8 @@ impl DirtyPageTracker {
         }
     }
 
-    /// Makes the dirty-page tracker also cover large memfds and deleted files, and copy-on-write pages in private file
-    /// mappings.
+    /// Makes the dirty-page tracker also cover large memfds and deleted files, and copy-on-write
+    /// pages in private file mappings.
     #[must_use]
     pub fn with_files(mut self, mounts: MountPoints) -> Self {
         self.memfds.mounts = mounts;
@@ -47,13 +48,14 @@ impl DirtyPageTracker {
         self.tracked.get(&pid).map(|tracked| tracked.files.clone()).unwrap_or_default()
     }
 
-    /// Finds the present pages, and those dirtied since the last scan. The first scan reports all pages as
-    /// dirty, and takes two seconds longer if a process uses direct I/O. The container may be running or
-    /// frozen; if it was frozen before the scan started, the result is exact and complete.
+    /// Finds the present pages, and those dirtied since the last scan. The first scan reports all
+    /// pages as dirty, and takes two seconds longer if a process uses direct I/O. The container may
+    /// be running or frozen; if it was frozen before the scan started, the result is exact and
+    /// complete.
     ///
     /// # Errors
-    /// Fails if the processes can't be listed, or a frozen process can't be scanned. Processes that exit
-    /// during the scan are omitted.
+    /// Fails if the processes can't be listed, or a frozen process can't be scanned. Processes that
+    /// exit during the scan are omitted.
     pub fn scan(&mut self) -> Result<MemoryScan, ScanError> {
         let mut scan = self.scan_dirty_bits()?;
         self.compare(&mut scan)?;
@@ -61,12 +63,13 @@ impl DirtyPageTracker {
     }
 
     /// Runs the fast first phase of a dirty-page scan, which collects the kernel's dirty bits. Call
-    /// [`DirtyPageTracker::compare`] next, or the following scan reports the same pages again. If the
-    /// container was frozen, it must stay frozen until then, but CRIU may dump it meanwhile.
+    /// [`DirtyPageTracker::compare`] next, or the following scan reports the same pages again. If
+    /// the container was frozen, it must stay frozen until then, but CRIU may dump it meanwhile.
     pub fn scan_dirty_bits(&mut self) -> Result<MemoryScan, ScanError> {
         let frozen = self.freezer.is_frozen().map_err(ScanError::List)?;
         let mut pids = self.freezer.pids().map_err(ScanError::List)?;
-        // The search would lengthen the freeze, and there is no time left to pre-copy what it finds.
+        // The search would lengthen the freeze, and there is no time left to pre-copy what it
+        // finds.
         if self.with_files && !(frozen && self.memfds.are_current()) {
             self.memfds.discover(&pids);
         }
@@ -74,13 +77,17 @@ impl DirtyPageTracker {
         pids.retain(|pid| !sharing.contains(pid));
         let mut before = std::mem::take(&mut self.tracked);
         let is_first = before.is_empty();
-        let previous_pids: Vec<u32> = before.values().map(|tracked| tracked.identity.process).collect();
+        let previous_pids: Vec<u32> =
+            before.values().map(|tracked| tracked.identity.process).collect();
         let mut scan = MemoryScan::default();
         let known: Vec<_> = pids.into_iter().map(|pid| (pid, before.remove(&pid))).collect();
         let scan_one = |(pid, known)| (pid, self.scan_process(pid, known, frozen));
         // A running container needs its CPUs.
-        let results =
-            if frozen { map_in_parallel(known, scan_one) } else { known.into_iter().map(scan_one).collect() };
+        let results = if frozen {
+            map_in_parallel(known, scan_one)
+        } else {
+            known.into_iter().map(scan_one).collect()
+        };
         for (pid, result) in results {
             match result {
                 Ok(None) => {}
@@ -107,8 +114,8 @@ impl DirtyPageTracker {
         Ok(scan)
     }
 
-    /// Runs the slow second phase of a dirty-page scan, which reads and checksums all pages whose writes the
-    /// kernel doesn't track, and adds the changed ones to `scan`.
+    /// Runs the slow second phase of a dirty-page scan, which reads and checksums all pages whose
+    /// writes the kernel doesn't track, and adds the changed ones to `scan`.
     ///
     /// # Errors
     /// Fails if the shared memory of a frozen container can't be read.
@@ -136,7 +143,8 @@ impl DirtyPageTracker {
         self.memfds.ids().collect()
     }
 
-    /// Copies `pages` of a memfd to `sink`, and records that they were sent. Zero pages are skipped.
+    /// Copies `pages` of a memfd to `sink`, and records that they were sent. Zero pages are
+    /// skipped.
     ///
     /// # Errors
     /// Fails if the memfd can't be read or `sink` fails.
@@ -149,16 +157,16 @@ impl DirtyPageTracker {
         self.memfds.read(number, pages, sink)
     }
 
-    /// Makes the next scan report `pages` of process `pid` as dirty again. Used for pages that couldn't be
-    /// read.
+    /// Makes the next scan report `pages` of process `pid` as dirty again. Used for pages that
+    /// couldn't be read.
     pub fn mark_dirty(&mut self, pid: i32, pages: &Ranges) {
         if let Some(tracked) = self.tracked.get_mut(&pid) {
             tracked.pending_dirty = tracked.pending_dirty.union(pages);
         }
     }
 
-    /// Records that pages of process `pid` were sent to the migration's target node, so that later dirty-page
-    /// scans can compare checksums against them.
+    /// Records that pages of process `pid` were sent to the migration's target node, so that later
+    /// dirty-page scans can compare checksums against them.
     pub fn record_sent(&mut self, pid: i32, batch: PageBatch<'_>) {
         self.shared.record_sent(pid, batch);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
@@ -166,7 +174,8 @@ impl DirtyPageTracker {
         }
     }
 
-    /// Records that `pages` of process `pid` are zero, and therefore absent on the migration's target node.
+    /// Records that `pages` of process `pid` are zero, and therefore absent on the migration's
+    /// target node.
     pub fn record_zero(&mut self, pid: i32, pages: &Ranges) {
         self.shared.record_zero(pid, pages);
         if let Some(tracked) = self.tracked.get_mut(&pid) {
@@ -185,18 +194,20 @@ impl DirtyPageTracker {
         let fresh = known.as_ref().is_none_or(|known| !known.is_reported);
         let mut tracked = known.unwrap_or_else(|| TrackedProcess::new(identity));
         let started = Instant::now();
-        let Some(mut found) = tracked.scan(self.engine, pid, fresh, frozen)? else { return Ok(None) };
+        let Some(mut found) = tracked.scan(self.engine, pid, fresh, frozen)? else {
+            return Ok(None);
+        };
         if self.with_files {
             tracked.scan_file_mappings(pid, &mut found)?;
         }
         tracked.unmarked =
             tracked.unmarked.union(&tracked.recent.pages_to_recheck(started)).union(&tracked.files);
         let written = found.written.union(&tracked.pending_dirty.intersect(&found.present));
-        // The scan has cleared the kernel's dirty bits, so remember the pages until `compare` completes the
-        // scan.
+        // The scan has cleared the kernel's dirty bits, so remember the pages until `compare`
+        // completes the scan.
         tracked.pending_dirty = written.clone();
-        // A direct read that was in flight when the pages were protected has either completed or is still
-        // detectable now.
+        // A direct read that was in flight when the pages were protected has either completed or is
+        // still detectable now.
         if !frozen && may_have_pinned_pages(pid) {
             tracked.recent.record(Instant::now(), found.written);
         }

@@ -3,6 +3,11 @@
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
+use dray_process::bounded;
+use dray_process::inject::{ChildInjector, InjectError, with_threads_stopped};
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::protect;
+
 use super::direct::RecentlyDirty;
 use super::frames::PageFrames;
 use super::page_checksums::PageChecksums;
@@ -10,10 +15,6 @@ use super::pagemap::{Pagemap, ScannedPages};
 use super::process::{ProcessIdentity, is_alone_in_memory};
 use super::read::PageBatch;
 use super::{DirtyTracking, entries, maps};
-use dray_process::bounded;
-use dray_process::inject::{ChildInjector, InjectError, with_threads_stopped};
-use dray_process::ranges::{Ranges, Span};
-use dray_process::sys::protect;
 
 /// Maximum number of attempts to write-protect pages while the process's mappings are changing.
 const PROTECT_ATTEMPTS: u32 = 8;
@@ -24,10 +25,11 @@ pub(super) struct TrackedProcess {
     pub(super) identity: ProcessIdentity,
     /// Whether a completed dirty-page scan has already reported this process.
     pub(super) is_reported: bool,
-    /// The userfaultfd created in the process for write protection. Closing it unregisters all mappings.
+    /// The userfaultfd created in the process for write protection. Closing it unregisters all
+    /// mappings.
     pub(super) protection: Option<OwnedFd>,
-    /// Memory mappings that can't be registered with a userfaultfd, on this node or on the migration's
-    /// target.
+    /// Memory mappings that can't be registered with a userfaultfd, on this node or on the
+    /// migration's target.
     unregistrable: Ranges,
     /// The PFNs of the process's pages at the last soft-dirty scan.
     frames: PageFrames,
@@ -35,12 +37,13 @@ pub(super) struct TrackedProcess {
     pub(super) pending_dirty: Ranges,
     /// Pages that an in-flight direct I/O read may still write to.
     pub(super) recent: RecentlyDirty,
-    /// Pages that may have changed without being marked dirty, and still await a checksum comparison.
+    /// Pages that may have changed without being marked dirty, and still await a checksum
+    /// comparison.
     pub(super) unmarked: Ranges,
     /// The private file mappings, if they are tracked.
     pub(super) files: Ranges,
-    /// Checksums, as last sent to the migration's target node, of pages whose writes the kernel doesn't
-    /// track.
+    /// Checksums, as last sent to the migration's target node, of pages whose writes the kernel
+    /// doesn't track.
     pub(super) sums: PageChecksums,
 }
 
@@ -50,15 +53,20 @@ impl TrackedProcess {
     }
 
     /// Adds the copy-on-write pages of the process's private file mappings to `found`.
-    pub(super) fn scan_file_mappings(&mut self, pid: i32, found: &mut ScannedPages) -> io::Result<()> {
-        let files = maps::private_file_mappings(&bounded::read_to_string(format!("/proc/{pid}/maps"))?);
+    pub(super) fn scan_file_mappings(
+        &mut self,
+        pid: i32,
+        found: &mut ScannedPages,
+    ) -> io::Result<()> {
+        let files =
+            maps::private_file_mappings(&bounded::read_to_string(format!("/proc/{pid}/maps"))?);
         Pagemap::open(pid)?.scan_file_mappings(&files, found)?;
         self.files = files.into_iter().collect();
         Ok(())
     }
 
-    /// Records the checksums of pages sent to the target node, if later dirty-page scans may need them to
-    /// detect changes.
+    /// Records the checksums of pages sent to the target node, if later dirty-page scans may need
+    /// them to detect changes.
     pub(super) fn record_sent(&mut self, batch: PageBatch<'_>) {
         // A batch may start in anonymous memory and continue into a file mapping.
         let all = !self.recent.is_empty();
@@ -66,15 +74,16 @@ impl TrackedProcess {
         self.sums.record_sent(batch.pages().filter(|(address, _)| all || files.contains(*address)));
     }
 
-    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy of them.
+    /// Records that `pages` will read as zeros on the migration's target node, which holds no copy
+    /// of them.
     pub(super) fn record_zero(&mut self, pages: &Ranges) {
         if !self.recent.is_empty() {
             self.sums.record_zero(pages);
         }
     }
 
-    /// Scans the process's memory and rearms dirty tracking. Returns `None` if the memory must be left to
-    /// CRIU.
+    /// Scans the process's memory and rearms dirty tracking. Returns `None` if the memory must be
+    /// left to CRIU.
     pub(super) fn scan(
         &mut self,
         engine: DirtyTracking,
@@ -88,11 +97,14 @@ impl TrackedProcess {
             }
             DirtyTracking::WriteProtect => Ok(None),
             DirtyTracking::SoftDirty if fresh => {
-                // Later writes set a soft-dirty bit. Pages that are already present count as dirty anyway.
+                // Later writes set a soft-dirty bit. Pages that are already present count as dirty
+                // anyway.
                 entries::clear(pid)?;
                 self.read_soft_dirty(pid, &mappings(pid)?).map(Some)
             }
-            DirtyTracking::SoftDirty => self.scan_soft_dirty(pid, &mappings(pid)?, frozen).map(Some),
+            DirtyTracking::SoftDirty => {
+                self.scan_soft_dirty(pid, &mappings(pid)?, frozen).map(Some)
+            }
             DirtyTracking::None => scan_all(pid).map(Some),
         }
     }
@@ -108,9 +120,9 @@ impl TrackedProcess {
         Ok(found)
     }
 
-    /// Reads and clears the soft-dirty bits. The process is stopped meanwhile, because a write between the
-    /// two steps would be lost. If it can't be stopped, the bits aren't cleared and the next scan reports the
-    /// same pages again.
+    /// Reads and clears the soft-dirty bits. The process is stopped meanwhile, because a write
+    /// between the two steps would be lost. If it can't be stopped, the bits aren't cleared and the
+    /// next scan reports the same pages again.
     pub(super) fn scan_soft_dirty(
         &mut self,
         pid: i32,
@@ -145,8 +157,8 @@ impl TrackedProcess {
         Ok(found)
     }
 
-    /// Creates a userfaultfd in the process if it has none yet. Returns false if the process's memory must be
-    /// left to CRIU.
+    /// Creates a userfaultfd in the process if it has none yet. Returns false if the process's
+    /// memory must be left to CRIU.
     pub(super) fn ensure_userfaultfd(&mut self, pid: i32) -> bool {
         if self.protection.is_some() {
             return true;
@@ -160,8 +172,8 @@ impl TrackedProcess {
         true
     }
 
-    /// Scans one memory mapping for dirty pages. Returns false if Dray can't transfer the mapping itself, so
-    /// CRIU must dump it.
+    /// Scans one memory mapping for dirty pages. Returns false if Dray can't transfer the mapping
+    /// itself, so CRIU must dump it.
     pub(super) fn scan_mapping(
         &mut self,
         span: Span,
@@ -183,8 +195,8 @@ impl TrackedProcess {
         Ok(true)
     }
 
-    /// Registers a new mapping with the userfaultfd. Returns false if that isn't possible, for example
-    /// without a userfaultfd or after an `exec`.
+    /// Registers a new mapping with the userfaultfd. Returns false if that isn't possible, for
+    /// example without a userfaultfd or after an `exec`.
     fn register(&mut self, span: Span) -> bool {
         let Some(uffd) = &self.protection else { return false };
         match protect::register(uffd.as_fd(), span) {
@@ -194,9 +206,11 @@ impl TrackedProcess {
             }
             Err(cause) => {
                 match cause.raw_os_error() {
-                    // The mapping's type is unsupported, or it is registered with another userfaultfd.
+                    // The mapping's type is unsupported, or it is registered with another
+                    // userfaultfd.
                     Some(libc::EINVAL | libc::EBUSY) => self.unregistrable.insert(span),
-                    // The address space has gone, in an exec that has left the process its identity.
+                    // The address space has gone, in an exec that has left the process its
+                    // identity.
                     Some(libc::ESRCH | libc::ENOMEM) => self.protection = None,
                     _ => {}
                 }
@@ -205,8 +219,9 @@ impl TrackedProcess {
         }
     }
 
-    /// Write-protects `pages`. This can't be left to the next scan: before Linux 6.13, a remapped page may
-    /// appear protected when it isn't. A page that stays unprotected is reported as dirty again.
+    /// Write-protects `pages`. This can't be left to the next scan: before Linux 6.13, a remapped
+    /// page may appear protected when it isn't. A page that stays unprotected is reported as dirty
+    /// again.
     fn protect(&self, pages: &Ranges) {
         let Some(uffd) = &self.protection else { return };
         for span in pages.iter() {
@@ -214,7 +229,8 @@ impl TrackedProcess {
             let mut attempts = 0..PROTECT_ATTEMPTS;
             while attempts.next().is_some()
                 && protect::protect(uffd.as_fd(), span).is_err_and(|cause| busy(&cause))
-            {}
+            {
+            }
         }
     }
 }
@@ -223,7 +239,10 @@ impl TrackedProcess {
 fn mappings(pid: i32) -> io::Result<Vec<Span>> {
     let maps = bounded::read_to_string(format!("/proc/{pid}/maps"))?;
     let first_code = maps::first_executable(&maps);
-    Ok(maps::private_anonymous(&maps).into_iter().filter(|span| Some(*span) != first_code).collect())
+    Ok(maps::private_anonymous(&maps)
+        .into_iter()
+        .filter(|span| Some(*span) != first_code)
+        .collect())
 }
 
 /// Reports all present pages as dirty.
@@ -250,15 +269,17 @@ fn inject_userfaultfd(pid: i32) -> Result<OwnedFd, InjectError> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_process::ranges::PAGE_BYTES;
+
+    use super::*;
 
     #[test]
     fn records_file_page_in_middle_of_batch() {
         let own = std::process::id().cast_signed();
         let memory = vec![7_u8; 3 << 12];
         let start = (memory.as_ptr().addr() as u64).next_multiple_of(PAGE_BYTES);
-        let page = Ranges::from_iter([Span { start: start + PAGE_BYTES, end: start + 2 * PAGE_BYTES }]);
+        let page =
+            Ranges::from_iter([Span { start: start + PAGE_BYTES, end: start + 2 * PAGE_BYTES }]);
         let mut tracked = TrackedProcess::new(ProcessIdentity::read(own).unwrap().unwrap());
         tracked.files = page.clone();
         tracked.record_sent(PageBatch { address: start, bytes: &[7; 2 << 12] });

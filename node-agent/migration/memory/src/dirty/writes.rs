@@ -53,7 +53,8 @@ impl WriteTracker {
         Ok(found)
     }
 
-    /// Waits for direct I/O, if any process uses it. Call this only between the first scan and the first read.
+    /// Waits for direct I/O, if any process uses it. Call this only between the first scan and the
+    /// first read.
     pub fn wait_for_direct_reads<'a>(trackers: impl Iterator<Item = &'a mut Self>) {
         wait_for_reads(trackers.map(|tracker| &mut tracker.tracked.recent));
     }

@@ -1,5 +1,5 @@
-//! Computes the pagemap results that CRIU sees, with excluded pages hidden. Pure: kernel queries are passed
-//! in as closures.
+//! Computes the pagemap results that CRIU sees, with excluded pages hidden. Pure: kernel queries
+//! are passed in as closures.
 
 use std::io;
 
@@ -9,15 +9,15 @@ use dray_process::sys::pagemap::{PageRegion, PagemapScan, category};
 /// Size of one page's entry in `/proc/PID/pagemap`.
 const ENTRY_BYTES: u64 = 8;
 
-/// Returns whether this is the `PAGEMAP_SCAN` with which CRIU finds the pages to dump. CRIU also scans for
-/// guard pages, and to probe for kernel support.
+/// Returns whether this is the `PAGEMAP_SCAN` with which CRIU finds the pages to dump. CRIU also
+/// scans for guard pages, and to probe for kernel support.
 pub(super) fn is_dump_scan(scan: &PagemapScan) -> bool {
     let asked = category::PRESENT | category::SWAPPED;
     scan.flags == 0 && scan.max_pages == 0 && scan.category_anyof_mask == asked && scan.vec_len > 0
 }
 
-/// Runs a pagemap scan of `span`, skipping the ranges that are excluded from CRIU's dump. Returns at most
-/// `capacity` page regions and the address at which the scan stopped.
+/// Runs a pagemap scan of `span`, skipping the ranges that are excluded from CRIU's dump. Returns
+/// at most `capacity` page regions and the address at which the scan stopped.
 pub(super) fn scan_excluding(
     span: Span,
     capacity: usize,
@@ -33,8 +33,8 @@ pub(super) fn scan_excluding(
                 return Ok((regions, at));
             }
             let rest = Span { start: at, end: gap.end };
-            // Allocate at most one region per page. CRIU's buffer is larger than needed, and zeroing that
-            // much would take longer than the scan.
+            // Allocate at most one region per page. CRIU's buffer is larger than needed, and
+            // zeroing that much would take longer than the scan.
             let most = usize::try_from(rest.bytes() / PAGE_BYTES)
                 .map_or(capacity, |pages| capacity.min(found + pages));
             regions.resize(most, PageRegion::default());
@@ -49,7 +49,8 @@ pub(super) fn scan_excluding(
     Ok((regions, span.end))
 }
 
-/// Reads `bytes` bytes of the pagemap starting at `offset`, with the entries of excluded pages zeroed.
+/// Reads `bytes` bytes of the pagemap starting at `offset`, with the entries of excluded pages
+/// zeroed.
 pub(super) fn read_excluding(
     offset: u64,
     bytes: usize,
@@ -85,7 +86,11 @@ mod tests {
         let pages = span.start / PAGE_BYTES..span.end / PAGE_BYTES;
         let all: Vec<PageRegion> = pages
             .filter(|page| page % 2 == 0)
-            .map(|page| PageRegion { start: page * PAGE_BYTES, end: (page + 1) * PAGE_BYTES, categories: 8 })
+            .map(|page| PageRegion {
+                start: page * PAGE_BYTES,
+                end: (page + 1) * PAGE_BYTES,
+                categories: 8,
+            })
             .collect();
         let found = all.len().min(regions.len());
         regions[..found].copy_from_slice(&all[..found]);
@@ -121,7 +126,8 @@ mod tests {
             Ok(())
         };
         let entries = read_excluding(ENTRY_BYTES, 8 * 8, &excluded, ones).unwrap();
-        let present: Vec<usize> = (0..8).filter(|page| entries[page * 8] == 1).map(|page| page + 1).collect();
+        let present: Vec<usize> =
+            (0..8).filter(|page| entries[page * 8] == 1).map(|page| page + 1).collect();
         assert_eq!(present, [1, 4, 5, 6]);
     }
 }

@@ -3,9 +3,10 @@
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 
-use super::gate::Gate;
 use dray_process::inject::{InjectError, InjectionSession, RESTORED_STOP_TIMEOUT};
 use dray_process::sys::pagemap::PAGEMAP_SCAN;
+
+use super::gate::Gate;
 
 /// `AUDIT_ARCH_X86_64`: the architecture that a seccomp filter sees for x86-64 syscalls.
 const ARCHITECTURE: u32 = 0xc000_003e;
@@ -14,11 +15,11 @@ const ARCHITECTURE: u32 = 0xc000_003e;
 mod data {
     pub(super) const NUMBER: u32 = 0;
     pub(super) const ARCHITECTURE: u32 = 4;
-    /// Offset in `seccomp_data` of the lower 32 bits of the syscall's second argument, which hold the whole
-    /// request number of an ioctl.
+    /// Offset in `seccomp_data` of the lower 32 bits of the syscall's second argument, which hold
+    /// the whole request number of an ioctl.
     pub(super) const REQUEST: u32 = 24;
-    /// Offset in `seccomp_data` of the lower 32 bits of the syscall's third argument, which hold the whole
-    /// `flags` of openat or `whence` of lseek.
+    /// Offset in `seccomp_data` of the lower 32 bits of the syscall's third argument, which hold
+    /// the whole `flags` of openat or `whence` of lseek.
     pub(super) const THIRD: u32 = 32;
 }
 
@@ -27,8 +28,8 @@ mod data {
 #[derive(Debug, Clone, Copy)]
 enum Instruction {
     Load(u32),
-    /// A conditional BPF jump: continues if the loaded value equals the first field. Otherwise skips the
-    /// number of instructions in the second.
+    /// A conditional BPF jump: continues if the loaded value equals the first field. Otherwise
+    /// skips the number of instructions in the second.
     SkipUnlessEqual(u32, u8),
     Return(u32),
 }
@@ -46,8 +47,8 @@ mod intercepted {
     pub(super) const SEEK: u32 = libc::SYS_lseek as u32;
 }
 
-/// Seccomp program that forwards CRIU's pagemap queries and read-only opens to Dray's supervisor thread, and
-/// allows all other syscalls.
+/// Seccomp program that forwards CRIU's pagemap queries and read-only opens to Dray's supervisor
+/// thread, and allows all other syscalls.
 const PROGRAM: [Instruction; 18] = [
     Instruction::Load(data::ARCHITECTURE),
     Instruction::SkipUnlessEqual(ARCHITECTURE, 15),
@@ -72,7 +73,8 @@ const PROGRAM: [Instruction; 18] = [
 ];
 
 impl Instruction {
-    /// Encodes the instruction as a `struct sock_filter`: code, jump if true, jump if false, operand.
+    /// Encodes the instruction as a `struct sock_filter`: code, jump if true, jump if false,
+    /// operand.
     fn encode(self) -> [u8; 8] {
         let (code, skip, operand): (u16, u8, u32) = match self {
             Self::Load(offset) => (0x20, 0, offset),
@@ -88,15 +90,16 @@ impl Instruction {
 /// Name of the `/proc/PID` file from which CRIU reads a process's mappings.
 pub(super) const SMAPS_NAME: &[u8] = b"smaps\0";
 
-/// Waits until CRIU blocks on opening `gate` (a marker file watched with fanotify), injects the seccomp
-/// filter into CRIU, and returns the filter's notification descriptor.
+/// Waits until CRIU blocks on opening `gate` (a marker file watched with fanotify), injects the
+/// seccomp filter into CRIU, and returns the filter's notification descriptor.
 pub(super) fn install_at(
     gate: &mut Gate,
     mut session: InjectionSession,
     criu: BorrowedFd<'_>,
 ) -> Result<OwnedFd, InjectError> {
     let pid = session.pid();
-    let failed = |cause: io::Error| InjectError::Trace { pid, operation: "pause CRIU with fanotify", cause };
+    let failed =
+        |cause: io::Error| InjectError::Trace { pid, operation: "pause CRIU with fanotify", cause };
     let waiting = gate.wait(criu).map_err(failed)?.ok_or(InjectError::Exited { pid })?;
     session.stop(RESTORED_STOP_TIMEOUT, || gate.allow(&waiting).map_err(failed))?;
     session.prepare()?;
@@ -114,7 +117,8 @@ fn install(session: &mut InjectionSession, page: u64) -> Result<OwnedFd, InjectE
     session.write(page, &header.map(u64::to_ne_bytes).concat())?;
     session.write(page + 16, &program)?;
     let mode = libc::SECCOMP_SET_MODE_FILTER.into();
-    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+    let flags =
+        libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
     let listener = session.syscall(libc::SYS_seccomp, [mode, flags, page, 0, 0, 0])?;
     session.take_fd(listener)
 }

@@ -1,6 +1,5 @@
 //! The seccomp supervisor thread that emulates CRIU's intercepted syscalls.
 
-use dray_process::{bounded, vmas};
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -11,6 +10,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, thread};
 
+use dray_linux::process::{duplicate_fd, open_memory, pidfd};
+use dray_process::inject::{InjectError, InjectionSession};
+use dray_process::ranges::{Ranges, Span};
+use dray_process::sys::notify::{self, InterceptedSyscall, SyscallReply};
+use dray_process::sys::pagemap::{PageRegion, PagemapScan};
+use dray_process::threads::{THIS_THREAD, raise_priority};
+use dray_process::{bounded, vmas};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 
@@ -18,26 +24,21 @@ use super::emulate::{is_dump_scan, read_excluding, scan_excluding};
 use super::gate::Gate;
 use super::{ExcludedMemory, filter};
 use crate::dirty::maps;
-use dray_linux::process::{duplicate_fd, open_memory, pidfd};
-use dray_process::inject::{InjectError, InjectionSession};
-use dray_process::ranges::{Ranges, Span};
-use dray_process::sys::notify::{self, InterceptedSyscall, SyscallReply};
-use dray_process::sys::pagemap::{PageRegion, PagemapScan};
-use dray_process::threads::{THIS_THREAD, raise_priority};
 
 /// Maximum number of pagemap bytes read for CRIU in one syscall, which covers 32 GiB of memory.
 const PAGEMAP_READ_BYTES_MAX: u64 = 64 << 20;
 
-/// Excludes the memory ranges `excluded` from a dump until CRIU exits. CRIU must be running as process `criu`,
-/// dumping to `images`, and waiting for a hook reply. The returned flag is set once the exclusion is active.
+/// Excludes the memory ranges `excluded` from a dump until CRIU exits. CRIU must be running as
+/// process `criu`, dumping to `images`, and waiting for a hook reply. The returned flag is set once
+/// the exclusion is active.
 pub fn exclude_memory(
     criu: i32,
     images: &Path,
     excluded: ExcludedMemory,
 ) -> Result<Arc<AtomicBool>, InjectError> {
     let active = Arc::new(AtomicBool::new(false));
-    // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`, the gate cannot block CRIU, which then dumps the memory
-    // too. That is slow but harmless.
+    // Without `CONFIG_FANOTIFY_ACCESS_PERMISSIONS`, the gate cannot block CRIU, which then dumps
+    // the memory too. That is slow but harmless.
     let Ok(mut gate) = Gate::create(images) else { return Ok(active) };
     let session = InjectionSession::open(criu)?;
     let criu = SupervisedCriu::new(criu)?;
@@ -51,7 +52,10 @@ pub fn exclude_memory(
             Supervisor { criu, listener, excluded, segments, pagemap: Cell::default() }.run();
         }
     };
-    thread::Builder::new().name("exclude-pages".to_owned()).spawn(run).map_err(InjectError::Thread)?;
+    thread::Builder::new()
+        .name("exclude-pages".to_owned())
+        .spawn(run)
+        .map_err(InjectError::Thread)?;
     Ok(active)
 }
 
@@ -85,7 +89,8 @@ fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
     let of = |(pid, ranges): (&i32, &Ranges)| {
         // If a process's mappings cannot be read, CRIU dumps its shared memory too.
         let maps = bounded::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
-        let ours = maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
+        let ours =
+            maps::segments(&maps).into_iter().filter(|segment| ranges.contains(segment.span.start));
         ours.map(|segment| segment.id).collect::<Vec<_>>()
     };
     excluded.processes.iter().flat_map(of).collect()
@@ -93,9 +98,16 @@ fn segments(excluded: &ExcludedMemory) -> BTreeSet<u64> {
 
 impl SupervisedCriu {
     fn new(pid: i32) -> Result<Self, InjectError> {
-        let failed =
-            |cause: io::Error| InjectError::Trace { pid, operation: "open CRIU's pidfd and memory", cause };
-        Ok(Self { pid, process: pidfd(pid).map_err(failed)?, memory: open_memory(pid).map_err(failed)? })
+        let failed = |cause: io::Error| InjectError::Trace {
+            pid,
+            operation: "open CRIU's pidfd and memory",
+            cause,
+        };
+        Ok(Self {
+            pid,
+            process: pidfd(pid).map_err(failed)?,
+            memory: open_memory(pid).map_err(failed)?,
+        })
     }
 }
 
@@ -114,10 +126,12 @@ impl Supervisor {
 
     fn wait_for_notification(&self) -> bool {
         let mut watched = [PollFd::new(&self.listener, PollFlags::IN)];
-        retry_on_intr(|| poll(&mut watched, None)).is_ok() && watched[0].revents().contains(PollFlags::IN)
+        retry_on_intr(|| poll(&mut watched, None)).is_ok()
+            && watched[0].revents().contains(PollFlags::IN)
     }
 
-    /// Computes the reply to an intercepted syscall. On error, the caller passes the syscall to the kernel.
+    /// Computes the reply to an intercepted syscall. On error, the caller passes the syscall to the
+    /// kernel.
     fn handle(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
         match i64::from(call.number) {
             libc::SYS_openat => return self.handle_open(call),
@@ -136,8 +150,8 @@ impl Supervisor {
         reply
     }
 
-    /// Handles CRIU opening the `smaps` of a process whose memory is excluded from the dump: substitutes a
-    /// file without the statistics that make the kernel walk every page.
+    /// Handles CRIU opening the `smaps` of a process whose memory is excluded from the dump:
+    /// substitutes a file without the statistics that make the kernel walk every page.
     fn handle_open(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
         self.pagemap.set(None);
         let [dir, path, ..] = call.arguments;
@@ -153,19 +167,25 @@ impl Supervisor {
         };
         let file = rustix::fs::memfd_create("smaps", rustix::fs::MemfdFlags::CLOEXEC)?;
         File::from(file.try_clone()?).write_all_at(vmas::smaps(pid)?.as_bytes(), 0)?;
-        notify::reply_with_fd(self.listener.as_fd(), call, file.as_fd()).map(|()| SyscallReply::AlreadySent)
+        notify::reply_with_fd(self.listener.as_fd(), call, file.as_fd())
+            .map(|()| SyscallReply::AlreadySent)
     }
 
-    /// Handles CRIU's intercepted `SEEK_DATA` by reporting no data in shared memory that is excluded from the
-    /// dump. For System V shared memory, the caller is a child of CRIU.
+    /// Handles CRIU's intercepted `SEEK_DATA` by reporting no data in shared memory that is
+    /// excluded from the dump. For System V shared memory, the caller is a child of CRIU.
     fn handle_seek(&self, call: &InterceptedSyscall) -> io::Result<SyscallReply> {
         let path = format!("/proc/{}/fd/{}", call.pid, call.arguments[0]);
         let subject = fs::metadata(&path)?;
-        let id = maps::segment_id(subject.ino(), fs::read_link(&path)?.as_os_str().as_encoded_bytes());
+        let id =
+            maps::segment_id(subject.ino(), fs::read_link(&path)?.as_os_str().as_encoded_bytes());
         // System V segments are numbered separately.
         let is_excluded = self.segments.contains(&id) && maps::is_shared_memory(subject.dev())
             || id == subject.ino() && self.excluded.memfds.contains(&[subject.dev(), id]);
-        Ok(if is_excluded { SyscallReply::Returns(-i64::from(libc::ENXIO)) } else { SyscallReply::Continue })
+        Ok(if is_excluded {
+            SyscallReply::Returns(-i64::from(libc::ENXIO))
+        } else {
+            SyscallReply::Continue
+        })
     }
 
     /// Returns the pagemap that CRIU's intercepted syscall queries, if any.
@@ -175,15 +195,18 @@ impl Supervisor {
             return Ok(None);
         }
         let fd = i32::try_from(call.arguments[0]).map_err(io::Error::other)?;
-        // Only a pagemap is scanned, and CRIU can't have opened another without an intercepted `openat`.
+        // Only a pagemap is scanned, and CRIU can't have opened another without an intercepted
+        // `openat`.
         let is_scan = i64::from(call.number) == libc::SYS_ioctl;
         if let Some(known) = self.pagemap.take().filter(|known| is_scan && known.fd == fd) {
             return Ok(Some(known));
         }
         let path = fs::read_link(format!("/proc/{}/fd/{fd}", self.criu.pid))?;
-        let pid =
-            path.to_str().and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
-        pid.map(|pid| Ok(Pagemap { fd, pid, file: duplicate_fd(&self.criu.process, fd)?.into() })).transpose()
+        let pid = path
+            .to_str()
+            .and_then(|path| path.strip_suffix("/pagemap")?.rsplit('/').next()?.parse().ok());
+        pid.map(|pid| Ok(Pagemap { fd, pid, file: duplicate_fd(&self.criu.process, fd)?.into() }))
+            .transpose()
     }
 
     fn handle_scan(
@@ -201,10 +224,15 @@ impl Supervisor {
             return Ok(SyscallReply::Continue);
         }
         let capacity = usize::try_from(scan.vec_len).map_err(io::Error::other)?;
-        let kernel = |span: Span, regions: &mut [PageRegion]| scan.run(pagemap.as_fd(), span, regions);
+        let kernel =
+            |span: Span, regions: &mut [PageRegion]| scan.run(pagemap.as_fd(), span, regions);
         let (regions, walk_end) = scan_excluding(span, capacity, excluded, kernel)?;
         scan.walk_end = walk_end;
-        self.write(call, scan.vec, &regions.iter().flat_map(|region| region.encode()).collect::<Vec<u8>>())?;
+        self.write(
+            call,
+            scan.vec,
+            &regions.iter().flat_map(|region| region.encode()).collect::<Vec<u8>>(),
+        )?;
         self.write(call, at, &scan.encode())?;
         Ok(SyscallReply::Returns(regions.len() as i64))
     }
@@ -217,7 +245,8 @@ impl Supervisor {
     ) -> io::Result<SyscallReply> {
         let [_, buffer, bytes, offset, ..] = call.arguments;
         let bytes = usize::try_from(bytes.min(PAGEMAP_READ_BYTES_MAX)).map_err(io::Error::other)?;
-        let entries = read_excluding(offset, bytes, excluded, |at, into| pagemap.read_exact_at(into, at))?;
+        let entries =
+            read_excluding(offset, bytes, excluded, |at, into| pagemap.read_exact_at(into, at))?;
         self.write(call, buffer, &entries)?;
         Ok(SyscallReply::Returns(bytes as i64))
     }

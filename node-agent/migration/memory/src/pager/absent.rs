@@ -1,9 +1,9 @@
-//! Tracks the memory pages that the target node's page store lacks during a post-copy migration, because they
-//! are still on the source node. Does no I/O.
+//! Tracks the memory pages that the target node's page store lacks during a post-copy migration,
+//! because they are still on the source node. Does no I/O.
 //!
-//! Every absent page already has a slot (a reserved file offset) in the page store. This module identifies a
-//! page by that slot and by its address on the source node; [`super::space`] handles any later `mremap` or
-//! `fork`.
+//! Every absent page already has a slot (a reserved file offset) in the page store. This module
+//! identifies a page by that slot and by its address on the source node; [`super::space`] handles
+//! any later `mremap` or `fork`.
 //!
 //! ```text
 //! absent ─► requested (prefetch or page fault) ─► arrived: no longer tracked
@@ -12,19 +12,20 @@
 
 use std::collections::BTreeMap;
 
-use crate::pages::{Extent, Extents, ProcessPages};
 use dray_process::ranges::{Ranges, Span};
 
 use super::supply::PageRequest;
+use crate::pages::{Extent, Extents, ProcessPages};
 
-/// Maximum bytes of memory pages being prefetched from the source node at a time. This bounds the data that a
-/// faulting thread's page can queue behind.
+/// Maximum bytes of memory pages being prefetched from the source node at a time. This bounds the
+/// data that a faulting thread's page can queue behind.
 const PREFETCH_BYTES_MAX: u64 = 512 << 10;
 
 /// Maximum bytes of memory pages in one prefetch request to the migration's source node.
 const REQUEST_BYTES_MAX: u64 = 128 << 10;
 
-/// The memory pages of all processes that a post-copy migration must still fetch from the source node.
+/// The memory pages of all processes that a post-copy migration must still fetch from the source
+/// node.
 #[derive(Debug, Default)]
 pub(super) struct AbsentPages {
     processes: BTreeMap<u32, ProcessIndex>,
@@ -35,20 +36,21 @@ pub(super) struct AbsentPages {
     left_bytes: u64,
 }
 
-/// The pages of one process that are still on the source node, indexed both by page store offset and by
-/// address.
+/// The pages of one process that are still on the source node, indexed both by page store offset
+/// and by address.
 #[derive(Debug, Default)]
 struct ProcessIndex {
-    /// The missing pages, indexed by their offset in the page store file. Each extent's `offset` is the
-    /// page's address on the source node.
+    /// The missing pages, indexed by their offset in the page store file. Each extent's `offset` is
+    /// the page's address on the source node.
     by_slot: Extents,
-    /// The missing pages, indexed by their address on the source node. Each extent's `offset` is the position
-    /// in the page store file.
+    /// The missing pages, indexed by their address on the source node. Each extent's `offset` is
+    /// the position in the page store file.
     by_address: Extents,
 }
 
 impl AbsentPages {
-    /// Collects the pages that the page store marks as missing, because they are still on the source node.
+    /// Collects the pages that the page store marks as missing, because they are still on the
+    /// source node.
     pub(super) fn of(processes: &BTreeMap<u32, ProcessPages>) -> Self {
         let mut absent = Self::default();
         for (process, stored) in processes.iter().filter(|(_, stored)| !stored.missing.is_empty()) {
@@ -82,12 +84,14 @@ impl AbsentPages {
         parts.iter().map(part).collect()
     }
 
-    /// Returns the urgent page requests to send to the source node for a page fault on `extent`, omitting
-    /// pages that were already requested urgently.
+    /// Returns the urgent page requests to send to the source node for a page fault on `extent`,
+    /// omitting pages that were already requested urgently.
     pub(super) fn request_urgent(&mut self, extent: Extent) -> Vec<PageRequest> {
         let slots = slots_of(extent);
-        let new: Vec<(u32, Extent)> =
-            self.in_slots(slots).filter(|(_, part)| self.urgent.within(part.span).next().is_none()).collect();
+        let new: Vec<(u32, Extent)> = self
+            .in_slots(slots)
+            .filter(|(_, part)| self.urgent.within(part.span).next().is_none())
+            .collect();
         for (_, part) in &new {
             self.requested.insert(part.span);
             self.urgent.insert(part.span);
@@ -95,8 +99,8 @@ impl AbsentPages {
         new.into_iter().map(|(process, part)| self.to_request(process, part, true)).collect()
     }
 
-    /// Returns the next request to prefetch pages from the source node, or `None` if enough are outstanding
-    /// or nothing is left to request.
+    /// Returns the next request to prefetch pages from the source node, or `None` if enough are
+    /// outstanding or nothing is left to request.
     pub(super) fn next_prefetch(&mut self) -> Option<PageRequest> {
         if self.requested.bytes() >= PREFETCH_BYTES_MAX {
             return None;
@@ -119,8 +123,8 @@ impl AbsentPages {
         self.urgent = Ranges::new();
     }
 
-    /// Records the arrival of a process's pages from the source node. Returns those that were still missing,
-    /// with their offsets in the page store file.
+    /// Records the arrival of a process's pages from the source node. Returns those that were still
+    /// missing, with their offsets in the page store file.
     pub(super) fn arrived(&mut self, process: u32, pages: Span) -> Vec<Extent> {
         let Some(lists) = self.processes.get_mut(&process) else { return Vec::new() };
         let arrived = lists.by_address.remove(pages);
@@ -135,9 +139,9 @@ impl AbsentPages {
     }
 
     fn in_slots(&self, slots: Span) -> impl Iterator<Item = (u32, Extent)> + '_ {
-        self.processes
-            .iter()
-            .flat_map(move |(&process, lists)| lists.by_slot.within(slots).map(move |part| (process, part)))
+        self.processes.iter().flat_map(move |(&process, lists)| {
+            lists.by_slot.within(slots).map(move |part| (process, part))
+        })
     }
 
     fn to_request(&self, process: u32, part: Extent, urgent: bool) -> PageRequest {
@@ -152,8 +156,9 @@ fn slots_of(extent: Extent) -> Span {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_process::ranges::PAGE_BYTES;
+
+    use super::*;
 
     fn span(start: u64, pages: u64) -> Span {
         Span { start: start * PAGE_BYTES, end: (start + pages) * PAGE_BYTES }
@@ -163,12 +168,15 @@ mod tests {
         Extent { span: span(start, pages), offset: slot * PAGE_BYTES }
     }
 
-    /// Process 1 has 100 pages starting at page 1000, in slots 0..50 and 60..110. Pages 1020..1080 are
-    /// missing.
+    /// Process 1 has 100 pages starting at page 1000, in slots 0..50 and 60..110. Pages 1020..1080
+    /// are missing.
     fn absent() -> AbsentPages {
         let pages = [extent(1000, 50, 0), extent(1050, 50, 60)].into_iter().collect();
-        let taken =
-            ProcessPages { pages, missing: [span(1020, 60)].into_iter().collect(), ..Default::default() };
+        let taken = ProcessPages {
+            pages,
+            missing: [span(1020, 60)].into_iter().collect(),
+            ..Default::default()
+        };
         AbsentPages::of(&BTreeMap::from([(1, taken)]))
     }
 

@@ -1,29 +1,30 @@
-//! Attaches the pager (page fault handler) to a restored process that hasn't run yet, by registering its
-//! memory with a userfaultfd.
+//! Attaches the pager (page fault handler) to a restored process that hasn't run yet, by
+//! registering its memory with a userfaultfd.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
-use thiserror::Error;
-
-use crate::dirty::maps::{private_anonymous, private_file_mappings, segments};
-use crate::pages::{Extents, ProcessPages, UnsealedStore};
+use dray_linux::error::OsError;
+use dray_linux::process::open_memory;
 use dray_process::bounded;
 use dray_process::inject::{InjectError, InjectionSession, inject_syscalls};
 use dray_process::ranges::{Ranges, Span};
 use dray_process::sys::uffd::{self, Uffd};
+use thiserror::Error;
 
 use super::present::Presence;
 use super::space::AddressSpace;
-use dray_linux::error::OsError;
-use dray_linux::process::open_memory;
+use crate::dirty::maps::{private_anonymous, private_file_mappings, segments};
+use crate::pages::{Extents, ProcessPages, UnsealedStore};
 
-/// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored process.
+/// Bytes per write to `/proc/PID/mem` when overwriting pages that already exist in a restored
+/// process.
 const WRITE_CHUNK_BYTES: usize = 64 << 10;
 
-/// An error while attaching the pager (userfaultfd handler) to a restored process. The process must not run.
+/// An error while attaching the pager (userfaultfd handler) to a restored process. The process must
+/// not run.
 #[derive(Debug, Error)]
 pub enum AttachError {
     /// Memory pages were received for a process that wasn't restored.
@@ -32,9 +33,11 @@ pub enum AttachError {
         /// PID in the container.
         process: u32,
     },
-    /// Memory pages were received for an address at which the restored process has no suitable mapping.
+    /// Memory pages were received for an address at which the restored process has no suitable
+    /// mapping.
     #[error(
-        "received memory pages for process {process} at {address:#x}, but it has no suitable mapping there"
+        "received memory pages for process {process} at {address:#x}, but it has no suitable \
+         mapping there"
     )]
     NotMapped {
         /// PID in the container.
@@ -68,8 +71,9 @@ pub(super) struct RestoredProcess {
 pub(super) struct Attached {
     uffd: Uffd,
     registered: Ranges,
-    /// Pages that must be filled before the process runs, because they won't fault: either the restore or the
-    /// kernel has already touched them, or their mapping isn't registered with the userfaultfd.
+    /// Pages that must be filled before the process runs, because they won't fault: either the
+    /// restore or the kernel has already touched them, or their mapping isn't registered with the
+    /// userfaultfd.
     pub(super) eager: Ranges,
 }
 
@@ -85,9 +89,9 @@ impl Attached {
 
 impl RestoredProcess {
     /// Registers the restored process's address ranges that have pages in the page store with a new
-    /// userfaultfd, so that a thread touching a missing page blocks until the page is filled. Shared memory
-    /// isn't registered, because other processes and children that map it would see zeros. Neither are file
-    /// mappings, where the kernel would read missing pages from the file.
+    /// userfaultfd, so that a thread touching a missing page blocks until the page is filled.
+    /// Shared memory isn't registered, because other processes and children that map it would see
+    /// zeros. Neither are file mappings, where the kernel would read missing pages from the file.
     pub(super) fn attach(
         &self,
         device: BorrowedFd<'_>,
@@ -100,7 +104,10 @@ impl RestoredProcess {
         let unregistered: Ranges = shared.chain(private_file_mappings(&maps)).collect();
         let pages: Ranges = stored.pages.iter().map(|extent| extent.span).collect();
         if let Some(lost) = pages.subtract(&memory).subtract(&unregistered).iter().next() {
-            return Err(AttachError::NotMapped { process: self.container_pid, address: lost.start });
+            return Err(AttachError::NotMapped {
+                process: self.container_pid,
+                address: lost.start,
+            });
         }
         let fd = inject_syscalls(self.pid, |session| new_uffd(session, device));
         let fd = fd.map_err(|cause| AttachError::Inject { process: self.container_pid, cause })?;
@@ -111,8 +118,8 @@ impl RestoredProcess {
         Ok(Attached { uffd, registered, eager })
     }
 
-    /// Fills the pages that must be present before the restored process runs. They must already have arrived
-    /// in the page store.
+    /// Fills the pages that must be present before the restored process runs. They must already
+    /// have arrived in the page store.
     pub(super) fn fill_eager(
         &self,
         attached: &Attached,
@@ -120,12 +127,15 @@ impl RestoredProcess {
         store: &UnsealedStore,
     ) -> Result<(), AttachError> {
         let memory = open_memory(self.pid).map_err(self.step("open the memory"))?;
-        attached.eager.iter().try_for_each(|span| self.overwrite(&memory, span, &stored.pages, store))
+        attached
+            .eager
+            .iter()
+            .try_for_each(|span| self.overwrite(&memory, span, &stored.pages, store))
     }
 
-    /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the registered
-    /// ranges, and the stored pages in mappings that userfaultfd doesn't support (droppable mappings, shadow
-    /// stacks), which must be filled before the process runs.
+    /// Registers the mappings that have pages in the page store with the userfaultfd. Returns the
+    /// registered ranges, and the stored pages in mappings that userfaultfd doesn't support
+    /// (droppable mappings, shadow stacks), which must be filled before the process runs.
     fn register(
         &self,
         uffd: &Uffd,
@@ -161,9 +171,9 @@ impl RestoredProcess {
         find().map_err(self.step("find the present pages"))
     }
 
-    /// Overwrites pages that already exist in the restored process with their content from the page store.
-    /// Writes through `/proc/PID/mem` work regardless of page protection: the kernel copies private pages on
-    /// write, and the shared mappings are writable.
+    /// Overwrites pages that already exist in the restored process with their content from the page
+    /// store. Writes through `/proc/PID/mem` work regardless of page protection: the kernel copies
+    /// private pages on write, and the shared mappings are writable.
     fn overwrite(
         &self,
         memory: &File,
@@ -180,7 +190,9 @@ impl RestoredProcess {
                 let part = &mut content[at..at + bytes];
                 store.read(extent.offset, part).map_err(self.step("read the stored memory"))?;
             }
-            memory.write_all_at(&content, start).map_err(self.step("overwrite the present pages"))?;
+            memory
+                .write_all_at(&content, start)
+                .map_err(self.step("overwrite the present pages"))?;
         }
         Ok(())
     }
@@ -191,13 +203,19 @@ impl RestoredProcess {
     }
 }
 
-/// Creates a userfaultfd by injecting syscalls into the restored process, because a userfaultfd is bound to
-/// the address space of its creator. The permission comes from `device`, an open `/dev/userfaultfd`.
-fn new_uffd(session: &mut InjectionSession, device: BorrowedFd<'_>) -> Result<OwnedFd, InjectError> {
+/// Creates a userfaultfd by injecting syscalls into the restored process, because a userfaultfd is
+/// bound to the address space of its creator. The permission comes from `device`, an open
+/// `/dev/userfaultfd`.
+fn new_uffd(
+    session: &mut InjectionSession,
+    device: BorrowedFd<'_>,
+) -> Result<OwnedFd, InjectError> {
     let device = session.install_fd(device)?;
     let flags = (libc::O_CLOEXEC | libc::O_NONBLOCK).unsigned_abs();
-    let made = session
-        .syscall(libc::SYS_ioctl, [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0]);
+    let made = session.syscall(
+        libc::SYS_ioctl,
+        [u64::from(device.unsigned_abs()), uffd::NEW, flags.into(), 0, 0, 0],
+    );
     session.close(device)?;
     session.take_fd(made?)
 }

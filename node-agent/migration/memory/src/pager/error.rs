@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-/// How long to retry copying pages into a restored container while it is out of memory. This gives the OOM
-/// killer time to free some.
+/// How long to retry copying pages into a restored container while it is out of memory. This gives
+/// the OOM killer time to free some.
 pub(super) const OUT_OF_MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A fatal error while filling a restored container's memory. The container can't continue running.
@@ -29,10 +29,11 @@ pub enum ServeError {
     /// The container stayed out of memory for longer than [`OUT_OF_MEMORY_TIMEOUT`].
     #[error("failed to load memory pages: the container was out of memory for {} s", OUT_OF_MEMORY_TIMEOUT.as_secs())]
     NoMemory,
-    /// The bookkeeping of the pager (userfaultfd handler) exceeded its memory budget. It has a budget because
-    /// it isn't charged to the container's memory limit.
+    /// The bookkeeping of the pager (userfaultfd handler) exceeded its memory budget. It has a
+    /// budget because it isn't charged to the container's memory limit.
     #[error(
-        "the userfaultfd handler exceeded its memory budget: the container forked or changed its mappings too often before its memory was loaded"
+        "the userfaultfd handler exceeded its memory budget: the container forked or changed its \
+         mappings too often before its memory was loaded"
     )]
     TooManyChanges,
 }

@@ -1,27 +1,28 @@
-//! Fetches the memory pages that are still on a post-copy migration's source node. Requests go through the
-//! local node agent, which may disconnect and reconnect at any time.
+//! Fetches the memory pages that are still on a post-copy migration's source node. Requests go
+//! through the local node agent, which may disconnect and reconnect at any time.
 //!
-//! The container's shim passes each agent connection to the pager (userfaultfd handler), and the newest one
-//! replaces the previous. Fetched pages are written to their reserved offsets in the page store, and filled
-//! from there like any other page. Requests are queued while the socket buffer is full.
+//! The container's shim passes each agent connection to the pager (userfaultfd handler), and the
+//! newest one replaces the previous. Fetched pages are written to their reserved offsets in the
+//! page store, and filled from there like any other page. Requests are queued while the socket
+//! buffer is full.
 
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{OwnedFd, RawFd};
 
+use dray_process::ranges::Span;
+use dray_process::sys::fork::adopt;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, recv};
 
-use crate::pages::{Extent, UnsealedStore};
-use dray_process::ranges::Span;
-use dray_process::sys::fork::adopt;
-
 use super::absent::AbsentPages;
 use super::error::ServeError;
 use super::supply::{PageRequest, PageResponse, PagerConnection};
+use crate::pages::{Extent, UnsealedStore};
 
-/// Fetches missing memory pages from a post-copy migration's source node, through the local node agent.
+/// Fetches missing memory pages from a post-copy migration's source node, through the local node
+/// agent.
 pub(super) struct Fetcher<'a> {
     absent: AbsentPages,
     shim: &'a OwnedFd,
@@ -41,10 +42,11 @@ impl<'a> Fetcher<'a> {
         !self.absent.is_empty()
     }
 
-    /// Returns the descriptors to poll: the socket to the container's shim and the connection to the node
-    /// agent.
+    /// Returns the descriptors to poll: the socket to the container's shim and the connection to
+    /// the node agent.
     pub(super) fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
-        let events = if self.outbox.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
+        let events =
+            if self.outbox.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };
         let connection = self.connection.as_ref().map(|connection| PollFd::new(connection, events));
         std::iter::once(PollFd::new(self.shim, PollFlags::IN)).chain(connection)
     }
@@ -54,8 +56,8 @@ impl<'a> Fetcher<'a> {
         self.absent.present(extent)
     }
 
-    /// Requests the pages of `extent` from the source node with priority, because a thread is blocked on
-    /// them.
+    /// Requests the pages of `extent` from the source node with priority, because a thread is
+    /// blocked on them.
     pub(super) fn request_urgent(&mut self, extent: Extent) {
         if self.connection.is_some() {
             self.outbox.extend(self.absent.request_urgent(extent));
@@ -63,8 +65,13 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Blocks until all pages of `extents` have arrived from the source node and are in the page store.
-    pub(super) fn fetch(&mut self, store: &UnsealedStore, extents: &[Extent]) -> Result<(), ServeError> {
+    /// Blocks until all pages of `extents` have arrived from the source node and are in the page
+    /// store.
+    pub(super) fn fetch(
+        &mut self,
+        store: &UnsealedStore,
+        extents: &[Extent],
+    ) -> Result<(), ServeError> {
         let lacks = |fetcher: &Self, extent: &Extent| fetcher.present(*extent) != [*extent];
         while extents.iter().any(|extent| lacks(self, extent)) {
             for extent in extents.iter() {
@@ -81,8 +88,9 @@ impl<'a> Fetcher<'a> {
         Ok(())
     }
 
-    /// Processes pending messages from the container's shim and the node agent, writes the received pages to
-    /// the page store, and requests more. Returns the received pages by their addresses on the source node.
+    /// Processes pending messages from the container's shim and the node agent, writes the received
+    /// pages to the page store, and requests more. Returns the received pages by their addresses on
+    /// the source node.
     pub(super) fn receive(&mut self, store: &UnsealedStore) -> Result<Vec<Span>, ServeError> {
         while let Some(number) = self.receive_connection() {
             self.disconnect();
@@ -103,8 +111,9 @@ impl<'a> Fetcher<'a> {
         Ok(received)
     }
 
-    /// Receives the descriptor number of a new node agent connection from the container's shim, which shares
-    /// this process's descriptor table. This process takes ownership of the descriptor.
+    /// Receives the descriptor number of a new node agent connection from the container's shim,
+    /// which shares this process's descriptor table. This process takes ownership of the
+    /// descriptor.
     fn receive_connection(&self) -> Option<RawFd> {
         let mut bytes = [0; size_of::<RawFd>()];
         let (length, _) = recv(self.shim, &mut bytes, RecvFlags::DONTWAIT).ok()?;
@@ -145,8 +154,8 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Sends as many queued page requests as possible without blocking, so that a slow node agent doesn't
-    /// delay other page faults.
+    /// Sends as many queued page requests as possible without blocking, so that a slow node agent
+    /// doesn't delay other page faults.
     fn flush(&mut self) {
         while let (Some(connection), Some(request)) = (&self.connection, self.outbox.front()) {
             match connection.send_request(request) {
@@ -157,7 +166,8 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Drops the connection to the node agent. All outstanding pages are requested again on the next one.
+    /// Drops the connection to the node agent. All outstanding pages are requested again on the
+    /// next one.
     fn disconnect(&mut self) {
         self.connection = None;
         self.outbox.clear();

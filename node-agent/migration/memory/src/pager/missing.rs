@@ -1,28 +1,30 @@
 //! A copy-on-write set of the pages that are missing from an address space.
 //!
-//! Each forked process needs its own set, which may have millions of extents. The set is therefore split into
-//! chunks that parent and child share until one of them modifies a chunk.
+//! Each forked process needs its own set, which may have millions of extents. The set is therefore
+//! split into chunks that parent and child share until one of them modifies a chunk.
 
 use std::ops::Range;
 use std::rc::Rc;
 
-use crate::pages::{Extent, Extents};
 use dray_process::ranges::Span;
 
-/// Initial number of page ranges per copy-on-write chunk of [`MissingPages`]. A chunk is split when it
-/// exceeds twice this size. Tests use tiny chunks to exercise the chunk boundaries.
+use crate::pages::{Extent, Extents};
+
+/// Initial number of page ranges per copy-on-write chunk of [`MissingPages`]. A chunk is split when
+/// it exceeds twice this size. Tests use tiny chunks to exercise the chunk boundaries.
 const CHUNK_EXTENTS: usize = if cfg!(test) { 1 } else { 128 };
 
-/// The pages of a restored address space that haven't been filled yet, in ascending order. They are held in
-/// non-empty chunks that forked processes share copy-on-write.
+/// The pages of a restored address space that haven't been filled yet, in ascending order. They are
+/// held in non-empty chunks that forked processes share copy-on-write.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MissingPages(Vec<Rc<Extents>>);
 
 impl MissingPages {
     pub(super) fn new(all: &Extents) -> Self {
         let mut rest = all.iter();
-        let pieces =
-            std::iter::repeat_with(|| Rc::new(rest.by_ref().take(CHUNK_EXTENTS).collect::<Extents>()));
+        let pieces = std::iter::repeat_with(|| {
+            Rc::new(rest.by_ref().take(CHUNK_EXTENTS).collect::<Extents>())
+        });
         Self(pieces.take_while(|piece| !piece.is_empty()).collect())
     }
 
@@ -57,16 +59,19 @@ impl MissingPages {
         removed
     }
 
-    /// Returns the indices of the chunks of missing pages that may overlap the address range `span`.
+    /// Returns the indices of the chunks of missing pages that may overlap the address range
+    /// `span`.
     fn touching(&self, span: Span) -> Range<usize> {
         let begun_before = |address| {
-            self.0
-                .partition_point(|piece| piece.iter().next().is_some_and(|first| first.span.start < address))
+            self.0.partition_point(|piece| {
+                piece.iter().next().is_some_and(|first| first.span.start < address)
+            })
         };
         begun_before(span.start).saturating_sub(1)..begun_before(span.end.max(span.start))
     }
 
-    /// Removes the chunk of missing pages at index `at` if it is empty, or splits it if it is too large.
+    /// Removes the chunk of missing pages at index `at` if it is empty, or splits it if it is too
+    /// large.
     fn rebalance(&mut self, at: usize) {
         if !(1..=2 * CHUNK_EXTENTS).contains(&self.0[at].len()) {
             let parts = Self::new(&self.0[at]).0;

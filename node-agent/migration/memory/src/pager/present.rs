@@ -1,5 +1,5 @@
-//! Finds the pages that are present in a process, regardless of content. Guard pages are excluded, because
-//! they can't be written.
+//! Finds the pages that are present in a process, regardless of content. Guard pages are excluded,
+//! because they can't be written.
 
 use std::fs::File;
 use std::io;

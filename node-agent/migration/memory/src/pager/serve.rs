@@ -1,5 +1,5 @@
-//! The main loop of the pager (userfaultfd handler), which handles a restored container's page faults and
-//! fills all other pages in the background.
+//! The main loop of the pager (userfaultfd handler), which handles a restored container's page
+//! faults and fills all other pages in the background.
 
 mod copy;
 mod events;
@@ -8,25 +8,25 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use rustix::event::Timespec;
-use rustix::io::Errno;
-
-use crate::pages::{Extent, UnsealedStore};
+use copy::{FillOutcome, classify, fill_error};
+use dray_linux::process::has_exited;
 use dray_process::ranges::Span;
 use dray_process::sys::uffd::Uffd;
+use events::{PRUNE_THRESHOLD_MIN, memory_budget};
+use rustix::event::Timespec;
+use rustix::io::Errno;
 
 use super::error::ServeError;
 use super::fetch::Fetcher;
 use super::space::{AddressSpace, FAULT_WINDOW_BYTES, FaultAction};
-use copy::{FillOutcome, classify, fill_error};
-use dray_linux::process::has_exited;
-use events::{PRUNE_THRESHOLD_MIN, memory_budget};
+use crate::pages::{Extent, UnsealedStore};
 
-/// Bytes of restored memory to fill in the background between checks for page faults. This bounds a fault's
-/// latency.
+/// Bytes of restored memory to fill in the background between checks for page faults. This bounds a
+/// fault's latency.
 const CHUNK_BYTES: u64 = 128 << 10;
-/// For how long the background fill gives way to other threads. The restore is verified and committed meanwhile, in many
-/// short steps that would each wait for the end of the pager's time slice.
+/// For how long the background fill gives way to other threads. The restore is verified and
+/// committed meanwhile, in many short steps that would each wait for the end of the pager's time
+/// slice.
 const YIELD_PERIOD: Duration = Duration::from_millis(50);
 
 /// How long the page fault handling loop waits for events.
@@ -51,7 +51,8 @@ impl PollTimeout {
     }
 }
 
-/// Counts the pages that the pager (userfaultfd handler) has filled and the page faults it has handled.
+/// Counts the pages that the pager (userfaultfd handler) has filled and the page faults it has
+/// handled.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PagerStats {
     /// Number of memory pages copied into the restored processes.
@@ -64,13 +65,14 @@ pub(super) struct PagerStats {
 struct Client {
     uffd: Uffd,
     space: AddressSpace,
-    /// Addresses of unhandled page faults. A set, because a thread that receives a signal repeats its fault.
+    /// Addresses of unhandled page faults. A set, because a thread that receives a signal repeats
+    /// its fault.
     faults: BTreeSet<u64>,
-    /// The address that the background filling of pages has reached. As far as known, all missing pages below
-    /// it must still be fetched from the source node.
+    /// The address that the background filling of pages has reached. As far as known, all missing
+    /// pages below it must still be fetched from the source node.
     cursor: u64,
-    /// Whether pages have arrived or been remapped since `cursor`, the position of the background fill, was
-    /// last reset.
+    /// Whether pages have arrived or been remapped since `cursor`, the position of the background
+    /// fill, was last reset.
     is_cursor_stale: bool,
     /// Whether another process needs the same pages from the page store because of a `fork`.
     shares_store: bool,
@@ -95,19 +97,21 @@ impl Client {
     }
 }
 
-/// The state of the page fault handling loop: all restored address spaces, and the sources of their pages.
+/// The state of the page fault handling loop: all restored address spaces, and the sources of their
+/// pages.
 pub(super) struct FaultServer<'a> {
     store: UnsealedStore,
     fetcher: Fetcher<'a>,
     clients: Vec<Client>,
     /// Pidfds of the restored processes.
     processes: Vec<OwnedFd>,
-    /// Pages that have just arrived from the source node, by their addresses there. Most are still mapped at
-    /// those addresses.
+    /// Pages that have just arrived from the source node, by their addresses there. Most are still
+    /// mapped at those addresses.
     fetched: Vec<Span>,
     /// Whether an operation failed temporarily and must be retried.
     needs_retry: bool,
-    /// Once this many address spaces are being filled, those of exited processes are looked for and dropped.
+    /// Once this many address spaces are being filled, those of exited processes are looked for and
+    /// dropped.
     prune_threshold: usize,
     /// Limit on the memory usage of the pager (userfaultfd handler) process itself.
     budget_bytes: u64,
@@ -123,17 +127,24 @@ impl<'a> FaultServer<'a> {
         spaces: Vec<(Uffd, AddressSpace)>,
         processes: Vec<OwnedFd>,
     ) -> Self {
-        let budget_bytes = memory_budget(spaces.iter().map(|(_, space)| space.missing_bytes()).sum());
+        let budget_bytes =
+            memory_budget(spaces.iter().map(|(_, space)| space.missing_bytes()).sum());
         Self {
             store,
             fetcher,
-            clients: spaces.into_iter().map(|(uffd, space)| Client::new(uffd, space, false)).collect(),
+            clients: spaces
+                .into_iter()
+                .map(|(uffd, space)| Client::new(uffd, space, false))
+                .collect(),
             processes,
             fetched: Vec::new(),
             needs_retry: false,
             prune_threshold: PRUNE_THRESHOLD_MIN,
             budget_bytes,
-            buffer: vec![0; usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default()],
+            buffer: vec![
+                0;
+                usize::try_from(CHUNK_BYTES.max(FAULT_WINDOW_BYTES)).unwrap_or_default()
+            ],
             stats: PagerStats::default(),
             out_of_memory_since: None,
         }
@@ -155,8 +166,10 @@ impl<'a> FaultServer<'a> {
             self.poll_events(pause)?;
             let resolved = self.handle_faults()?;
             let filled = self.fill_fetched()? || self.fill_some()?;
-            pause = match (resolved && filled, filled || self.needs_retry || !self.fetcher.has_absent_pages())
-            {
+            pause = match (
+                resolved && filled,
+                filled || self.needs_retry || !self.fetcher.has_absent_pages(),
+            ) {
                 (true, _) => PollTimeout::None,
                 (false, true) => PollTimeout::Short,
                 (false, false) => PollTimeout::Long,
@@ -164,8 +177,8 @@ impl<'a> FaultServer<'a> {
         }
     }
 
-    /// Whether all restored processes have exited. Their descendants are covered too, because they die with
-    /// the container's init.
+    /// Whether all restored processes have exited. Their descendants are covered too, because they
+    /// die with the container's init.
     fn all_exited(&self) -> bool {
         self.processes.iter().all(has_exited)
     }
@@ -193,7 +206,9 @@ impl<'a> FaultServer<'a> {
         let outcome = match client.space.fault_action(address) {
             FaultAction::Copy(extent) => {
                 let parts = self.fetcher.present(extent);
-                let Some(extent) = parts.into_iter().find(|part| !part.within(page).span.is_empty()) else {
+                let Some(extent) =
+                    parts.into_iter().find(|part| !part.within(page).span.is_empty())
+                else {
                     self.fetcher.request_urgent(extent);
                     return Ok(false);
                 };
@@ -211,8 +226,8 @@ impl<'a> FaultServer<'a> {
         };
         match outcome {
             FillOutcome::Filled | FillOutcome::MappingChanged => {
-                // The page may have been present already, or be unmapped. Wake the thread so that it retries
-                // the access.
+                // The page may have been present already, or be unmapped. Wake the thread so that
+                // it retries the access.
                 let _gone = self.clients[at].uffd.wake(page);
                 Ok(true)
             }
@@ -228,11 +243,13 @@ impl<'a> FaultServer<'a> {
         }
     }
 
-    /// Copies the pages that have just arrived from the source node into the restored processes. Returns
-    /// whether there were any.
+    /// Copies the pages that have just arrived from the source node into the restored processes.
+    /// Returns whether there were any.
     fn fill_fetched(&mut self) -> Result<bool, ServeError> {
         let fetched = std::mem::take(&mut self.fetched);
-        for (at, span) in (0..self.clients.len()).flat_map(|at| fetched.iter().map(move |span| (at, *span))) {
+        for (at, span) in
+            (0..self.clients.len()).flat_map(|at| fetched.iter().map(move |span| (at, *span)))
+        {
             for extent in self.clients[at].space.missing_in(span) {
                 for part in self.fetcher.present(extent) {
                     self.fill(at, part)?;
@@ -254,13 +271,16 @@ impl<'a> FaultServer<'a> {
         Ok(false)
     }
 
-    /// Returns the next missing pages of an address space that have already arrived in the page store.
+    /// Returns the next missing pages of an address space that have already arrived in the page
+    /// store.
     fn next(&mut self, at: usize) -> Option<Extent> {
         let client = &mut self.clients[at];
         if !self.fetcher.has_absent_pages() {
             client.cursor = 0;
         }
-        while let Some(next) = client.space.next(client.cursor, CHUNK_BYTES).filter(|_| !client.gone) {
+        while let Some(next) =
+            client.space.next(client.cursor, CHUNK_BYTES).filter(|_| !client.gone)
+        {
             if let Some(part) = self.fetcher.present(next).first() {
                 return Some(*part);
             }
@@ -269,8 +289,8 @@ impl<'a> FaultServer<'a> {
         None
     }
 
-    /// Copies the pages of `extent` from the page store into a restored process. Returns whether that
-    /// succeeded.
+    /// Copies the pages of `extent` from the page store into a restored process. Returns whether
+    /// that succeeded.
     fn fill(&mut self, at: usize, extent: Extent) -> Result<bool, ServeError> {
         let outcome = match self.copy(at, extent)? {
             FillOutcome::MappingChanged => self.copy_page_by_page(at, extent)?,

@@ -1,24 +1,26 @@
-//! Tracks which pages are missing from one address space, as the process unmaps, discards and remaps memory.
-//! Does no I/O.
+//! Tracks which pages are missing from one address space, as the process unmaps, discards and
+//! remaps memory. Does no I/O.
 //!
-//! The kernel delivers userfaultfd events in the order in which threads *queue* them, and a thread queues its
-//! event only after releasing the address space lock. An `mremap` produces two events: a remap and, once that
-//! is read, an unmap of the old range. If one thread unmaps a range and another immediately remaps memory to
-//! it, the remap event may arrive before the unmap event. This module detects that the destination is still
-//! occupied, and defers the remap:
+//! The kernel delivers userfaultfd events in the order in which threads *queue* them, and a thread
+//! queues its event only after releasing the address space lock. An `mremap` produces two events: a
+//! remap and, once that is read, an unmap of the old range. If one thread unmaps a range and
+//! another immediately remaps memory to it, the remap event may arrive before the unmap event. This
+//! module detects that the destination is still occupied, and defers the remap:
 //!
 //! ```text
 //! B remapped to A, A occupied ─► deferred ─► A unmapped ─► applied at A
 //! ```
 //!
-//! Until the outstanding event is read, the kernel rejects all attempts to fill pages in this address space.
+//! Until the outstanding event is read, the kernel rejects all attempts to fill pages in this
+//! address space.
+
+use dray_process::ranges::{Ranges, Span};
 
 use super::missing::MissingPages;
 use crate::pages::{Extent, Extents};
-use dray_process::ranges::{Ranges, Span};
 
-/// Size of the aligned address window that is filled around a page fault, as far as its pages are missing and
-/// contiguous in the page store.
+/// Size of the aligned address window that is filled around a page fault, as far as its pages are
+/// missing and contiguous in the page store.
 pub(super) const FAULT_WINDOW_BYTES: u64 = 64 << 10;
 
 /// A change that a process makes to its address space.
@@ -28,8 +30,8 @@ pub(super) enum MappingChange {
     Removed(Span),
     /// The range was unmapped.
     Unmapped(Span),
-    /// The range was moved by `mremap`. An unmap event for the old range follows, unless the process used
-    /// `MREMAP_DONTUNMAP`.
+    /// The range was moved by `mremap`. An unmap event for the old range follows, unless the
+    /// process used `MREMAP_DONTUNMAP`.
     Moved { from: Span, to: u64 },
 }
 
@@ -38,28 +40,29 @@ pub(super) enum MappingChange {
 pub(super) enum FaultAction {
     /// Copy these pages from the page store into the faulting process.
     Copy(Extent),
-    /// Fill the faulting page with zeros, because the migration didn't transfer it or the process has
-    /// discarded it.
+    /// Fill the faulting page with zeros, because the migration didn't transfer it or the process
+    /// has discarded it.
     Zero,
-    /// Retry the page fault later, because a userfaultfd event for this address is still outstanding.
+    /// Retry the page fault later, because a userfaultfd event for this address is still
+    /// outstanding.
     Later,
 }
 
-/// The pages of one restored address space that haven't been filled yet, and its ranges that are registered
-/// with the userfaultfd.
+/// The pages of one restored address space that haven't been filled yet, and its ranges that are
+/// registered with the userfaultfd.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct AddressSpace {
     missing: MissingPages,
     /// The ranges registered with the userfaultfd, according to the events read so far.
     registered: Ranges,
-    /// Address ranges that are registered with the userfaultfd, but whose memory was moved elsewhere by
-    /// `mremap`.
+    /// Address ranges that are registered with the userfaultfd, but whose memory was moved
+    /// elsewhere by `mremap`.
     vacated: Ranges,
     deferred: Vec<DeferredRemap>,
 }
 
-/// An `mremap` event whose handling is deferred, because the unmap event that frees its destination hasn't
-/// been read yet.
+/// An `mremap` event whose handling is deferred, because the unmap event that frees its destination
+/// hasn't been read yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct DeferredRemap {
     at: Span,
@@ -67,8 +70,8 @@ struct DeferredRemap {
 }
 
 impl AddressSpace {
-    /// Creates the tracking state of an address space, from the pages still to fill and the ranges registered
-    /// with the userfaultfd.
+    /// Creates the tracking state of an address space, from the pages still to fill and the ranges
+    /// registered with the userfaultfd.
     pub(super) fn new(missing: Extents, registered: Ranges) -> Self {
         Self { missing: MissingPages::new(&missing), registered, ..Self::default() }
     }
@@ -78,9 +81,13 @@ impl AddressSpace {
         self.missing.is_empty() && self.deferred.is_empty()
     }
 
-    /// Returns the bytes of memory that haven't been filled yet, excluding those in deferred `mremap` events.
+    /// Returns the bytes of memory that haven't been filled yet, excluding those in deferred
+    /// `mremap` events.
     pub(super) fn missing_bytes(&self) -> u64 {
-        self.missing.within(Span { start: 0, end: u64::MAX }).map(|extent| extent.span.bytes()).sum()
+        self.missing
+            .within(Span { start: 0, end: u64::MAX })
+            .map(|extent| extent.span.bytes())
+            .sum()
     }
 
     /// Decides how to handle a page fault at `address`.
@@ -96,20 +103,22 @@ impl AddressSpace {
             .map_or(FaultAction::Zero, FaultAction::Copy)
     }
 
-    /// Returns the next missing pages to fill in the background: at most `bytes`, at or after the address
-    /// `from`.
+    /// Returns the next missing pages to fill in the background: at most `bytes`, at or after the
+    /// address `from`.
     pub(super) fn next(&self, from: u64, bytes: u64) -> Option<Extent> {
         let first = self.missing.within(Span { start: from, end: u64::MAX }).next()?;
         let start = first.span.start;
         Some(first.within(Span { start, end: start.saturating_add(bytes) }))
     }
 
-    /// The pages in the address range `span` that haven't been copied into the restored process yet.
+    /// The pages in the address range `span` that haven't been copied into the restored process
+    /// yet.
     pub(super) fn missing_in(&self, span: Span) -> Vec<Extent> {
         self.missing.within(span).collect()
     }
 
-    /// Records that the pages in `span` have been copied into the restored process, or no longer can be.
+    /// Records that the pages in `span` have been copied into the restored process, or no longer
+    /// can be.
     pub(super) fn mark_done(&mut self, span: Span) {
         self.missing.remove(span);
     }
@@ -134,15 +143,17 @@ impl AddressSpace {
                     end: span.end - from.start + to,
                 };
                 let moved = self.take(from).into_iter();
-                let missing = moved.map(|extent| Extent { span: shift(extent.span), ..extent }).collect();
+                let missing =
+                    moved.map(|extent| Extent { span: shift(extent.span), ..extent }).collect();
                 self.deferred.push(DeferredRemap { at: shift(from), missing });
             }
         }
         self.apply_deferred();
     }
 
-    /// Removes and returns the unfilled pages in the old address range of an `mremap`. If an earlier `mremap`
-    /// already vacated that range, takes the pages of the deferred `mremap` events that move into it instead.
+    /// Removes and returns the unfilled pages in the old address range of an `mremap`. If an
+    /// earlier `mremap` already vacated that range, takes the pages of the deferred `mremap` events
+    /// that move into it instead.
     fn take(&mut self, from: Span) -> Vec<Extent> {
         if self.vacated.within(from).next().is_some() {
             return self.deferred.iter_mut().flat_map(|remap| remap.missing.remove(from)).collect();
@@ -174,11 +185,11 @@ fn holds(span: Span, address: u64) -> bool {
 mod tests {
     use std::collections::BTreeMap;
 
+    use dray_process::ranges::PAGE_BYTES;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
     use super::*;
-    use dray_process::ranges::PAGE_BYTES;
 
     fn span(start: u64, pages: u64) -> Span {
         Span { start: start * PAGE_BYTES, end: (start + pages) * PAGE_BYTES }
@@ -190,7 +201,10 @@ mod tests {
 
     /// An address space with 64 missing pages at address 0, stored from slot 100 on.
     fn space() -> AddressSpace {
-        AddressSpace::new([extent(0, 64, 100)].into_iter().collect(), [span(0, 64)].into_iter().collect())
+        AddressSpace::new(
+            [extent(0, 64, 100)].into_iter().collect(),
+            [span(0, 64)].into_iter().collect(),
+        )
     }
 
     fn moved(from: u64, pages: u64, to: u64) -> MappingChange {
@@ -220,7 +234,8 @@ mod tests {
 
     #[test]
     fn early_remap_waits_for_unmap() {
-        // One thread unmaps 32..40 and another remaps 0..8 there, but the events arrive in reverse order.
+        // One thread unmaps 32..40 and another remaps 0..8 there, but the events arrive in reverse
+        // order.
         let unmapped = MappingChange::Unmapped(span(32, 8));
         check(&[moved(0, 8, 32)], 33, FaultAction::Later);
         check(&[moved(0, 8, 32), unmapped], 33, FaultAction::Copy(extent(32, 8, 100)));
@@ -230,13 +245,17 @@ mod tests {
             check(&[moves[0], moves[1], unmapped], 33, FaultAction::Copy(extent(32, 8, 100)));
             check(&[moves[0], moves[1], unmapped], 301, FaultAction::Copy(extent(300, 4, 132)));
         }
-        // The incoming memory is remapped again, or discarded, before the unmap event for the old memory
-        // arrives.
+        // The incoming memory is remapped again, or discarded, before the unmap event for the old
+        // memory arrives.
         let onward = [moved(32, 8, 300), moved(0, 8, 32), moved(32, 8, 400)];
         check(&onward, 401, FaultAction::Copy(extent(400, 8, 100)));
         check(&onward, 301, FaultAction::Copy(extent(300, 4, 132)));
         check(&[onward.as_slice(), &[unmapped, unmapped]].concat(), 33, FaultAction::Zero);
-        check(&[moved(0, 8, 32), MappingChange::Removed(span(33, 1)), unmapped], 33, FaultAction::Zero);
+        check(
+            &[moved(0, 8, 32), MappingChange::Removed(span(33, 1)), unmapped],
+            33,
+            FaultAction::Zero,
+        );
     }
 
     #[test]
@@ -263,15 +282,16 @@ mod tests {
     fn perform(model: &mut Model, change: MappingChange) {
         let pages = |span: Span| span.start / PAGE_BYTES..span.end / PAGE_BYTES;
         match change {
-            MappingChange::Removed(span) => model.range_mut(pages(span)).for_each(|(_, page)| *page = None),
+            MappingChange::Removed(span) => {
+                model.range_mut(pages(span)).for_each(|(_, page)| *page = None)
+            }
             MappingChange::Unmapped(span) => model.retain(|page, _| !pages(span).contains(page)),
             MappingChange::Moved { from, to } => {
-                let taken: Vec<(u64, Option<u64>)> = model.extract_if(pages(from), |_, _| true).collect();
-                model.extend(
-                    taken
-                        .into_iter()
-                        .map(|(page, content)| (page + to / PAGE_BYTES - from.start / PAGE_BYTES, content)),
-                );
+                let taken: Vec<(u64, Option<u64>)> =
+                    model.extract_if(pages(from), |_, _| true).collect();
+                model.extend(taken.into_iter().map(|(page, content)| {
+                    (page + to / PAGE_BYTES - from.start / PAGE_BYTES, content)
+                }));
             }
         }
     }

@@ -1,23 +1,22 @@
-//! The post-copy protocol between the pager (userfaultfd handler) and the node agent that fetches memory
-//! pages for it from the source node, over a `SOCK_SEQPACKET` socket.
+//! The post-copy protocol between the pager (userfaultfd handler) and the node agent that fetches
+//! memory pages for it from the source node, over a `SOCK_SEQPACKET` socket.
 //!
-//! The pager requests pages. The agent responds in any order, possibly more than once. Unanswered requests
-//! are repeated on the next connection. Integers are 64-bit little-endian.
+//! The pager requests pages. The agent responds in any order, possibly more than once. Unanswered
+//! requests are repeated on the next connection. Integers are 64-bit little-endian.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
-
 use dray_process::ranges::Span;
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 
 /// Maximum bytes of page data per message.
 pub const SUPPLY_BYTES_MAX: usize = 64 << 10;
 
 const HEADER_BYTES: usize = 32;
 
-/// A request from the pager (userfaultfd handler) for memory pages that are still on the migration's source
-/// node.
+/// A request from the pager (userfaultfd handler) for memory pages that are still on the
+/// migration's source node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageRequest {
     /// Container PID of the process that owns the pages.
@@ -55,8 +54,8 @@ pub enum PageResponse<'a> {
     },
 }
 
-/// One end of a connection between the pager (userfaultfd handler) and the node agent that fetches pages for
-/// it. All calls are non-blocking, and may fail with `WouldBlock`.
+/// One end of a connection between the pager (userfaultfd handler) and the node agent that fetches
+/// pages for it. All calls are non-blocking, and may fail with `WouldBlock`.
 #[derive(Debug)]
 pub struct PagerConnection(OwnedFd);
 
@@ -79,8 +78,8 @@ impl PagerConnection {
         Self(socket)
     }
 
-    /// Called by the node agent: receives the next page request from the pager (userfaultfd handler). Returns
-    /// `None` if the pager has closed the connection.
+    /// Called by the node agent: receives the next page request from the pager (userfaultfd
+    /// handler). Returns `None` if the pager has closed the connection.
     ///
     /// # Errors
     /// Fails if the message is malformed, or with `WouldBlock` if no request is pending.
@@ -102,7 +101,8 @@ impl PagerConnection {
     /// Called by the node agent: answers a page request from the pager (userfaultfd handler).
     ///
     /// # Errors
-    /// Fails if the pager has closed the connection, or with `WouldBlock` if the socket buffer is full.
+    /// Fails if the pager has closed the connection, or with `WouldBlock` if the socket buffer is
+    /// full.
     pub fn send_response(&self, response: PageResponse<'_>) -> io::Result<()> {
         match response {
             PageResponse::Pages { process, address, bytes } => {
@@ -124,9 +124,12 @@ impl PagerConnection {
         self.send([request.process.into(), request.pages.start, request.pages.end, rest], &[])
     }
 
-    /// Called by the pager (userfaultfd handler): receives the node agent's next response to a page request
-    /// into `buffer`. Returns `None` if the agent has closed the connection.
-    pub(super) fn recv_response<'a>(&self, buffer: &'a mut Vec<u8>) -> io::Result<Option<PageResponse<'a>>> {
+    /// Called by the pager (userfaultfd handler): receives the node agent's next response to a page
+    /// request into `buffer`. Returns `None` if the agent has closed the connection.
+    pub(super) fn recv_response<'a>(
+        &self,
+        buffer: &'a mut Vec<u8>,
+    ) -> io::Result<Option<PageResponse<'a>>> {
         buffer.resize(HEADER_BYTES + SUPPLY_BYTES_MAX, 0);
         let length = self.receive(buffer)?;
         let Some((header, bytes)) = buffer[..length].split_first_chunk::<HEADER_BYTES>() else {
@@ -140,9 +143,9 @@ impl PagerConnection {
                 Ok(Some(PageResponse::Pages { process, address: start, bytes }))
             }
             1 => Ok(Some(PageResponse::Zero { process, pages })),
-            2 => {
-                Ok(Some(PageResponse::Lost { reason: std::str::from_utf8(bytes).map_err(io::Error::other)? }))
-            }
+            2 => Ok(Some(PageResponse::Lost {
+                reason: std::str::from_utf8(bytes).map_err(io::Error::other)?,
+            })),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
@@ -181,7 +184,8 @@ mod tests {
 
     fn connection_pair() -> (PagerConnection, PagerConnection) {
         let (a, b) =
-            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).unwrap();
+            socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
+                .unwrap();
         (PagerConnection::new(a), PagerConnection::new(b))
     }
 

@@ -1,5 +1,5 @@
-//! Backing storage for the memory pages that a migration's target receives: a memfd up to a size limit, and
-//! an unlinked spill file beyond it.
+//! Backing storage for the memory pages that a migration's target receives: a memfd up to a size
+//! limit, and an unlinked spill file beyond it.
 
 use std::fs::{File, OpenOptions, remove_file};
 use std::io;
@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use dray_linux::error::{OsContext, OsError};
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, ftruncate, memfd_create};
 
-/// The page store's memfd and the disk file that it overflows (spills) into, addressed as one contiguous byte
-/// range.
+/// The page store's memfd and the disk file that it overflows (spills) into, addressed as one
+/// contiguous byte range.
 #[derive(Debug)]
 pub(super) struct Backing {
     memory: File,
@@ -43,8 +43,10 @@ impl Backing {
     /// Creates the page store's overflow (spill) file if offsets up to `end` don't fit in memory.
     pub(super) fn ensure_capacity(&mut self, end: u64, spill_dir: &Path) -> Result<(), OsError> {
         if end > self.memory_bytes && self.spill.is_none() {
-            self.spill =
-                Some(unnamed_file(spill_dir).path_context("create a file for memory pages in", spill_dir)?);
+            self.spill = Some(
+                unnamed_file(spill_dir)
+                    .path_context("create a file for memory pages in", spill_dir)?,
+            );
         }
         Ok(())
     }
@@ -90,7 +92,8 @@ impl Backing {
         }
     }
 
-    /// Returns the page store's memfd, its capacity in bytes, and the overflow (spill) file if there is one.
+    /// Returns the page store's memfd, its capacity in bytes, and the overflow (spill) file if
+    /// there is one.
     pub(super) fn into_files(self) -> (OwnedFd, u64, Option<OwnedFd>) {
         (self.memory.into(), self.memory_bytes, self.spill.map(OwnedFd::from))
     }
@@ -107,13 +110,14 @@ impl Backing {
     }
 }
 
-/// Creates and immediately unlinks a file in `dir`. `O_TMPFILE` would be simpler, but not all file systems
-/// support it.
+/// Creates and immediately unlinks a file in `dir`. `O_TMPFILE` would be simpler, but not all file
+/// systems support it.
 fn unnamed_file(dir: &Path) -> io::Result<File> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let name = format!(".pages-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     let path: PathBuf = dir.join(name);
-    let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+    let file =
+        OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     remove_file(&path)?;
     Ok(file)
 }

@@ -13,8 +13,8 @@ pub struct Extent {
     pub offset: u64,
 }
 
-/// The pages of one address space that are in the page store, as sorted, non-overlapping ranges with their
-/// offsets in the store.
+/// The pages of one address space that are in the page store, as sorted, non-overlapping ranges
+/// with their offsets in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extents(BTreeMap<u64, Tail>);
 
@@ -26,8 +26,8 @@ struct Tail {
 }
 
 impl Extent {
-    /// Returns the part of this page range that lies within the address range `span`. The result may be
-    /// empty.
+    /// Returns the part of this page range that lies within the address range `span`. The result
+    /// may be empty.
     #[must_use]
     pub fn within(self, span: Span) -> Self {
         let part = self.span.intersect(span);
@@ -65,10 +65,13 @@ impl Extents {
 
     /// The pages in the address range `span` that are in the page store, in ascending order.
     pub fn within(&self, span: Span) -> impl Iterator<Item = Extent> + '_ {
-        self.touching(span).map(move |extent| extent.within(span)).filter(|part| !part.span.is_empty())
+        self.touching(span)
+            .map(move |extent| extent.within(span))
+            .filter(|part| !part.span.is_empty())
     }
 
-    /// Adds a range of pages, merging it with contiguous neighbors. It must not overlap any existing range.
+    /// Adds a range of pages, merging it with contiguous neighbors. It must not overlap any
+    /// existing range.
     pub fn insert(&mut self, extent: Extent) {
         let Extent { mut span, mut offset } = extent;
         if span.is_empty() {
@@ -91,7 +94,8 @@ impl Extents {
         self.0.insert(span.start, Tail { end: span.end, offset });
     }
 
-    /// Removes the pages in the address range `span`, and returns them with their page store offsets.
+    /// Removes the pages in the address range `span`, and returns them with their page store
+    /// offsets.
     pub fn remove(&mut self, span: Span) -> Vec<Extent> {
         let touched: Vec<Extent> = self.touching(span).collect();
         for extent in &touched {
@@ -133,7 +137,8 @@ mod tests {
 
     use super::*;
 
-    /// First page, page count, and `Some` to insert (selecting the store offset) or `None` to remove.
+    /// First page, page count, and `Some` to insert (selecting the store offset) or `None` to
+    /// remove.
     type Step = (u64, u64, Option<u64>);
 
     fn span(start: u64, pages: u64) -> Span {
@@ -169,7 +174,8 @@ mod tests {
                 prop_assert_eq!(model(&removed), expected);
                 pages.retain(|page, _| !(start..start + count).contains(page));
                 if let Some(to) = to {
-                    // Use few distinct offsets, so that neighbors are often contiguous in the store.
+                    // Use few distinct offsets, so that neighbors are often contiguous in the
+                    // store.
                     extents.insert(Extent { span: span(start, count), offset: (start + to * 100) * PAGE_BYTES });
                     pages.extend((start..start + count).map(|page| (page, page + to * 100)));
                 }

@@ -1,7 +1,9 @@
-//! A memfd or deleted file of a migrating task, which the target fills while the task still runs on the source.
+//! A memfd or deleted file of a migrating task, which the target fills while the task still runs on
+//! the source.
 //!
-//! The kernel charges a page to the cgroup of the process that allocates it, and for good. So that the pages count
-//! against the container's memory limit, a child process in its cgroup allocates them before they are written.
+//! The kernel charges a page to the cgroup of the process that allocates it, and for good. So that
+//! the pages count against the container's memory limit, a child process in its cgroup allocates
+//! them before they are written.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -12,14 +14,15 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use nix::sys::wait::waitpid;
-use nix::unistd::Pid;
-use rustix::fs::{AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, fallocate, linkat, memfd_create};
-use serde::{Deserialize, Serialize};
-
 use dray_process::ranges::{Ranges, Span};
 use dray_process::sys::fork::fork_with;
 use dray_process::sys::mapped::write_huge_pages;
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
+use rustix::fs::{
+    AtFlags, CWD, FallocateFlags, MemfdFlags, Mode, OFlags, fallocate, linkat, memfd_create,
+};
+use serde::{Deserialize, Serialize};
 
 /// A file without a name on the source. CRIU's images refer to it by its numbers there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +80,8 @@ impl MemfdOrigin {
         }
     }
 
-    /// The name that a deleted file has in the root of its mount, from the end of the transfer until CRIU has opened it.
+    /// The name that a deleted file has in the root of its mount, from the end of the transfer
+    /// until CRIU has opened it.
     pub fn stand_in(&self) -> String {
         format!("{}{:x}-{:x}", Self::STAND_IN_PREFIX, self.device, self.inode)
     }
@@ -91,8 +95,8 @@ impl ReceivedMemfd {
 }
 
 impl IncomingMemfd {
-    /// Creates an empty file whose pages are charged to the memory cgroup at `cgroup`. `unnamed_on` provides an
-    /// `O_TMPFILE` on the file system of one of the container's mounts.
+    /// Creates an empty file whose pages are charged to the memory cgroup at `cgroup`. `unnamed_on`
+    /// provides an `O_TMPFILE` on the file system of one of the container's mounts.
     pub fn create(
         origin: MemfdOrigin,
         cgroup: &Path,
@@ -116,14 +120,16 @@ impl IncomingMemfd {
         for new in Ranges::from_iter([pages]).subtract(&known).iter() {
             let requests = &mut self.allocator.requests;
             let request = [new.start, new.bytes()].map(u64::to_ne_bytes);
-            requests.write_all(request.as_flattened()).and_then(|()| requests.read_exact(&mut [0])).map_err(
-                |_| {
+            requests
+                .write_all(request.as_flattened())
+                .and_then(|()| requests.read_exact(&mut [0]))
+                .map_err(|_| {
                     io::Error::new(
                         io::ErrorKind::OutOfMemory,
-                        "shared memory or a deleted file doesn't fit into the container's memory limit, the free huge pages or the disk",
+                        "shared memory or a deleted file doesn't fit into the container's memory \
+                         limit, the free huge pages or the disk",
                     )
-                },
-            )?;
+                })?;
         }
         self.allocated.insert(pages);
         match self.origin.huge_page_bytes() {

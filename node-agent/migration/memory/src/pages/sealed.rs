@@ -1,19 +1,19 @@
-//! A finalized page store (the memory pages received in a migration), passed to another process as two or
-//! three file descriptors.
+//! A finalized page store (the memory pages received in a migration), passed to another process as
+//! two or three file descriptors.
 //!
-//! The first descriptor is the index. It holds the in-memory capacity and, for each process, its container
-//! PID, its excluded and missing ranges, and its extents. Integers are 64-bit little-endian. Only the same
-//! binary on the same node reads the index, so the format is unversioned.
+//! The first descriptor is the index. It holds the in-memory capacity and, for each process, its
+//! container PID, its excluded and missing ranges, and its extents. Integers are 64-bit
+//! little-endian. Only the same binary on the same node reads the index, so the format is
+//! unversioned.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::fd::OwnedFd;
 
+use dray_process::ranges::{Ranges, Span};
 use rustix::fs::{MemfdFlags, memfd_create};
 use thiserror::Error;
-
-use dray_process::ranges::{Ranges, Span};
 
 use super::backing::Backing;
 use super::extents::{Extent, Extents};
@@ -22,8 +22,8 @@ use super::{ADDRESS_END, ReceivedMemfd, StoredProcess};
 /// Magic number at the start of the page store's index.
 const MAGIC: u64 = u64::from_le_bytes(*b"draypgs2");
 
-/// The finalized store of a migration's received memory pages, as file descriptors that can be passed to the
-/// pager (userfaultfd handler).
+/// The finalized store of a migration's received memory pages, as file descriptors that can be
+/// passed to the pager (userfaultfd handler).
 #[derive(Debug)]
 pub struct SealedStore {
     index: OwnedFd,
@@ -33,8 +33,8 @@ pub struct SealedStore {
     pub memfds: Vec<ReceivedMemfd>,
 }
 
-/// The store of received memory pages as opened by the pager (userfaultfd handler), which frees each page
-/// once it is copied into its process.
+/// The store of received memory pages as opened by the pager (userfaultfd handler), which frees
+/// each page once it is copied into its process.
 #[derive(Debug)]
 pub struct UnsealedStore {
     /// Keyed by container PID.
@@ -92,7 +92,9 @@ impl SealedStore {
         let count = fds.len();
         let mut fds = fds.into_iter();
         match (fds.next(), fds.next(), fds.next(), fds.next()) {
-            (Some(index), Some(memory), spill, None) => Ok(Self { index, memory, spill, memfds: Vec::new() }),
+            (Some(index), Some(memory), spill, None) => {
+                Ok(Self { index, memory, spill, memfds: Vec::new() })
+            }
             _ => Err(UnsealError::Descriptors(count)),
         }
     }
@@ -103,7 +105,10 @@ impl SealedStore {
         let mut bytes = Vec::new();
         index.rewind().and_then(|()| index.read_to_end(&mut bytes)).map_err(UnsealError::Read)?;
         let (memory_bytes, processes) = decode(&bytes).map_err(UnsealError::Corrupt)?;
-        Ok(UnsealedStore { processes, backing: Backing::from_files(self.memory, memory_bytes, self.spill) })
+        Ok(UnsealedStore {
+            processes,
+            backing: Backing::from_files(self.memory, memory_bytes, self.spill),
+        })
     }
 }
 
@@ -113,13 +118,14 @@ impl UnsealedStore {
         self.backing.read(offset, bytes)
     }
 
-    /// Writes pages fetched from the source node to their reserved space at `offset` in the page store.
+    /// Writes pages fetched from the source node to their reserved space at `offset` in the page
+    /// store.
     pub fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.backing.write(offset, bytes)
     }
 
-    /// Frees the memory or disk space of a byte range of the page store, which then reads as zeros. The file
-    /// system must support hole punching.
+    /// Frees the memory or disk space of a byte range of the page store, which then reads as zeros.
+    /// The file system must support hole punching.
     pub fn discard(&self, offset: u64, bytes: usize) -> io::Result<()> {
         self.backing.punch(offset, bytes)
     }
@@ -128,7 +134,8 @@ impl UnsealedStore {
 fn encode(memory_bytes: u64, processes: &BTreeMap<u32, StoredProcess>) -> Vec<u64> {
     let mut numbers = vec![MAGIC, memory_bytes, processes.len() as u64];
     for (process, stored) in processes {
-        let counts = [stored.excluded.iter().len(), stored.missing.iter().len(), stored.pages.len()];
+        let counts =
+            [stored.excluded.iter().len(), stored.missing.iter().len(), stored.pages.len()];
         numbers.push(u64::from(*process));
         numbers.extend(counts.map(|count| count as u64));
         for ranges in [&stored.excluded, &stored.missing] {
@@ -191,8 +198,8 @@ mod tests {
 
     fn stored() -> BTreeMap<u32, StoredProcess> {
         let span = |start: u64, end: u64| Span { start: start << 12, end: end << 12 };
-        let pages =
-            [(1, 3, 9), (5, 6, 0)].map(|(a, b, offset)| Extent { span: span(a, b), offset: offset << 12 });
+        let pages = [(1, 3, 9), (5, 6, 0)]
+            .map(|(a, b, offset)| Extent { span: span(a, b), offset: offset << 12 });
         let one = StoredProcess {
             pages: pages.into_iter().collect(),
             missing: [span(5, 6)].into_iter().collect(),
@@ -204,7 +211,8 @@ mod tests {
     #[test]
     fn index_round_trips_and_rejects_corruption() {
         let numbers = encode(7, &stored());
-        let bytes = |numbers: &[u64]| numbers.iter().flat_map(|n| n.to_le_bytes()).collect::<Vec<u8>>();
+        let bytes =
+            |numbers: &[u64]| numbers.iter().flat_map(|n| n.to_le_bytes()).collect::<Vec<u8>>();
         let (memory, read) = decode(&bytes(&numbers)).unwrap();
         assert_eq!((memory, read.len()), (7, 2));
         assert_eq!(read[&1].pages, stored()[&1].pages);

@@ -1,4 +1,5 @@
-//! Allocates space in the page store's files for the memory pages that a migration's target receives.
+//! Allocates space in the page store's files for the memory pages that a migration's target
+//! receives.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +12,20 @@ pub(super) struct Slot {
     pub(super) bytes: u64,
 }
 
-/// The page store's allocator. Everything below `end` is allocated, except for the ranges in `free`.
+/// The page store's allocator. Everything below `end` is allocated, except for the ranges in
+/// `free`.
 #[derive(Debug, Default)]
 pub(super) struct SlotAllocator {
     end: u64,
-    /// The page store's free byte ranges, as offset to length. They are never adjacent to each other or to
-    /// `end`.
+    /// The page store's free byte ranges, as offset to length. They are never adjacent to each
+    /// other or to `end`.
     free: BTreeMap<u64, u64>,
 }
 
 impl SlotAllocator {
-    /// Allocates `bytes` (whole pages) of the page store, in as many contiguous ranges as necessary. Reuses
-    /// the lowest free offsets first, because those are in memory rather than on disk, and grows the store
-    /// last.
+    /// Allocates `bytes` (whole pages) of the page store, in as many contiguous ranges as
+    /// necessary. Reuses the lowest free offsets first, because those are in memory rather than on
+    /// disk, and grows the store last.
     pub(super) fn allocate(&mut self, bytes: u64) -> Vec<Slot> {
         debug_assert!(bytes.is_multiple_of(PAGE_BYTES), "allocations must be whole pages");
         let mut taken = Vec::new();

@@ -1,4 +1,5 @@
-//! epoll(7). An edge-triggered watch on a file that is ready reports it once more after the restore.
+//! epoll(7). An edge-triggered watch on a file that is ready reports it once more after the
+//! restore.
 
 use dray_process::kernel::KernelStruct;
 use serde::{Deserialize, Serialize};
@@ -34,9 +35,14 @@ impl Epoll {
 
             let fd = item.get("ffd.fd")?;
             let file = raw.survey.ids.get(&item.get("ffd.file")?);
-            let is_current = table.get(&fd).is_some_and(|descriptor| Some(&descriptor.file) == file);
+            let is_current =
+                table.get(&fd).is_some_and(|descriptor| Some(&descriptor.file) == file);
             require(is_current && watches.len() < table.len(), Unsupported::EpollWatch)?;
-            watches.push(Watch { fd, events: item.get("event.events")?, data: item.get("event.data")? });
+            watches.push(Watch {
+                fd,
+                events: item.get("event.events")?,
+                data: item.get("event.data")?,
+            });
         }
         Ok(Self(watches))
     }

@@ -77,8 +77,8 @@ impl Timer {
         let before = context()?;
         let [_, [seconds, nanoseconds]] = timer::get(raw.duplicate()?.as_fd())?;
         let after = context()?;
-        let left =
-            Duration::from_secs(seconds.unsigned_abs()) + Duration::from_nanos(nanoseconds.unsigned_abs());
+        let left = Duration::from_secs(seconds.unsigned_abs())
+            + Duration::from_nanos(nanoseconds.unsigned_abs());
 
         let clock = after.get("clockid")?;
         require(CLOCKS.contains(&clock), Unsupported::Timer)?;
@@ -154,10 +154,16 @@ mod tests {
     #[test]
     fn relative_timer_counts_the_freeze() {
         let ms = Duration::from_millis;
-        for (interval, now, left, ticks) in [(0, 20, 70, 2), (0, 90, 0, 3), (10, 90, 10, 3), (10, 194, 6, 13)]
+        for (interval, now, left, ticks) in
+            [(0, 20, 70, 2), (0, 90, 0, 3), (10, 90, 10, 3), (10, 194, 6, 13)]
         {
-            let timer =
-                Timer { clock: 0, flags: 0, interval: ms(interval), deadline: Some(ms(90)), ticks: 2 };
+            let timer = Timer {
+                clock: 0,
+                flags: 0,
+                interval: ms(interval),
+                deadline: Some(ms(90)),
+                ticks: 2,
+            };
 
             assert_eq!(timer.setting(ms(now)), (ms(left), ticks));
         }

@@ -1,4 +1,5 @@
-//! TCP and UDP sockets (ip(7), ipv6(7)). Unread datagrams are dropped, as a network might drop them.
+//! TCP and UDP sockets (ip(7), ipv6(7)). Unread datagrams are dropped, as a network might drop
+//! them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -7,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Stage;
 use super::socket::{
-    BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, SO_BUF_LOCK, encode, require_unset,
-    resize_buffers, set_flag,
+    BUFFER_BYTES_MAX, CLOSED, ESTABLISHED, LISTENING, RawSocket, SO_BUF_LOCK, encode,
+    require_unset, resize_buffers, set_flag,
 };
 use super::socket_settings::Settings;
 use super::survey::RawFile;
@@ -87,8 +88,10 @@ impl InetSocket {
         };
 
         // A finished connection fails each write with `EPIPE` anyway.
-        let keeps_error =
-            matches!((&role, error), (_, 0) | (Role::Finished { .. }, libc::ECONNRESET | libc::EPIPE));
+        let keeps_error = matches!(
+            (&role, error),
+            (_, 0) | (Role::Finished { .. }, libc::ECONNRESET | libc::EPIPE)
+        );
         require(keeps_error, Unsupported::SocketFeature("sk_err"))?;
 
         let mut needs_buffers = socket.has_chosen_buffers()?;
@@ -99,8 +102,15 @@ impl InetSocket {
             }
             _ => require_unset(sock, &["sk_shutdown", "sk_ack_backlog"])?,
         }
-        let shares_port = sock.is_set("sk_reuseport_cb")? || sock.is_set("__sk_common.skc_reuseport")?;
-        Ok(Self { local, role, shares_port, settings, buffers: needs_buffers.then_some(socket.buffers()?) })
+        let shares_port =
+            sock.is_set("sk_reuseport_cb")? || sock.is_set("__sk_common.skc_reuseport")?;
+        Ok(Self {
+            local,
+            role,
+            shares_port,
+            settings,
+            buffers: needs_buffers.then_some(socket.buffers()?),
+        })
     }
 
     pub(super) fn stage(&self) -> Stage {
@@ -114,7 +124,11 @@ impl InetSocket {
 
     pub(super) fn create(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
         let family = if self.local.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-        let kind = if matches!(self.role, Role::Udp { .. }) { libc::SOCK_DGRAM } else { libc::SOCK_STREAM };
+        let kind = if matches!(self.role, Role::Udp { .. }) {
+            libc::SOCK_DGRAM
+        } else {
+            libc::SOCK_STREAM
+        };
         call!(script, socket(family, kind | libc::SOCK_NONBLOCK, 0)).returning(fd);
         self.settings.owner.restore(fd, script);
         self.settings.set_options(fd, |option| !SET_LAST.contains(&option), script)?;
@@ -163,7 +177,8 @@ impl InetSocket {
         self.settings.set_options(fd, |option| option == FREEBIND, script)
     }
 
-    /// Lets a connection send, now that a peer inside the task exists too. `spare_fd` is the lowest free one.
+    /// Lets a connection send, now that a peer inside the task exists too. `spare_fd` is the lowest
+    /// free one.
     pub(super) fn activate(&self, fd: i32, spare_fd: i32, script: &mut Script) -> Result<()> {
         if let Role::Connection(connection) = &self.role {
             connection.resume(fd, self.local, spare_fd, script)?;
@@ -176,7 +191,8 @@ impl InetSocket {
     }
 }
 
-/// Refuses IP options, multicast groups, programs that choose a listener, kTLS and TCP authentication.
+/// Refuses IP options, multicast groups, programs that choose a listener, kTLS and TCP
+/// authentication.
 pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
     let inet = socket.read_as("inet_sock")?;
     require_unset(&inet, &["mc_list"])?;
@@ -184,7 +200,10 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
         require_unset(&inet.follow("inet_opt", "ip_options_rcu")?, &["opt.optlen"])?;
     }
     if socket.family == libc::AF_INET6 {
-        require_unset(&inet.follow("pinet6", "ipv6_pinfo")?, &["opt", "ipv6_mc_list", "ipv6_ac_list"])?;
+        require_unset(
+            &inet.follow("pinet6", "ipv6_pinfo")?,
+            &["opt", "ipv6_mc_list", "ipv6_ac_list"],
+        )?;
     }
     if socket.sock.is_set("sk_reuseport_cb")? {
         require_unset(&socket.sock.follow("sk_reuseport_cb", "sock_reuseport")?, &["prog"])?;
@@ -195,7 +214,8 @@ pub(super) fn check_features(socket: &RawSocket) -> Result<()> {
 
     let tcp = socket.read_as("tcp_sock")?;
     // A kernel that is built without a feature lacks its member.
-    let keys: Vec<_> = ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has(member)).collect();
+    let keys: Vec<_> =
+        ["md5sig_info", "ao_info"].into_iter().filter(|member| tcp.has(member)).collect();
     require_unset(&tcp, &keys)?;
     require_unset(&tcp, &["inet_conn.icsk_ulp_ops", "urg_data"])
 }

@@ -49,7 +49,8 @@ impl Inotify {
         let earlier = survey.watches.fetch_add(marks.len(), Ordering::Relaxed);
         require(earlier + marks.len() <= WATCHES_MAX, Unsupported::Inotify)?;
 
-        let watches = marks.iter().map(|mark| Watch::read(mark, &root, spec)).collect::<Result<_>>()?;
+        let watches =
+            marks.iter().map(|mark| Watch::read(mark, &root, spec)).collect::<Result<_>>()?;
         Ok(Self { watches, next_number: group.get("inotify_data.idr.idr_next")? })
     }
 
@@ -63,7 +64,8 @@ impl Inotify {
         for Watch { number, mask, file } in &self.watches {
             require(is_allowed(file.path()), Error::Invalid("path"))?;
             call!(script, ioctl(fd, INOTIFY_IOC_SETNEXTWD, *number));
-            call!(script, inotify_add_watch(fd, &*file.path, mask | libc::IN_DONT_FOLLOW)).returning(*number);
+            call!(script, inotify_add_watch(fd, &*file.path, mask | libc::IN_DONT_FOLLOW))
+                .returning(*number);
         }
         call!(script, ioctl(fd, INOTIFY_IOC_SETNEXTWD, self.next_number.max(1)));
         Ok(())
@@ -82,7 +84,11 @@ impl Watch {
 
         let path = find(&watched_inode(mark)?, root, &spec.container.mounts)?;
         let path = CString::new(path.into_os_string().into_vec()).map_err(io::Error::from)?;
-        Ok(Self { number: mark.get("wd")?, mask, file: NamedFile { path, inode: None, is_in_image: false } })
+        Ok(Self {
+            number: mark.get("wd")?,
+            mask,
+            file: NamedFile { path, inode: None, is_in_image: false },
+        })
     }
 }
 
@@ -109,7 +115,9 @@ fn find(inode: &KernelStruct, root: &Root, mounts: &[PathBuf]) -> Result<PathBuf
             let mut path = mount.to_owned();
             path.extend(&names[skipped..]);
             if is_allowed(&path)
-                && root.metadata(&path).is_ok_and(|found| [found.dev(), found.ino()] == [device, number])
+                && root
+                    .metadata(&path)
+                    .is_ok_and(|found| [found.dev(), found.ino()] == [device, number])
             {
                 return Ok(path);
             }

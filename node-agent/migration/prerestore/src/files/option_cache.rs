@@ -1,5 +1,5 @@
-//! Saves most of the fifty getsockopt(2) calls per TCP connection. A server's connections are alike, and
-//! an option is the same as the first connection's if the member that stores it is.
+//! Saves most of the fifty getsockopt(2) calls per TCP connection. A server's connections are
+//! alike, and an option is the same as the first connection's if the member that stores it is.
 
 use std::sync::OnceLock;
 
@@ -9,7 +9,8 @@ use dray_process::kernel::KernelStruct;
 use super::socket::RawSocket;
 use crate::error::Result;
 
-/// Members of a struct, and the options that they store. If the kernel lacks a member, those are read.
+/// Members of a struct, and the options that they store. If the kernel lacks a member, those are
+/// read.
 type Storage = &'static [(&'static str, &'static [&'static str])];
 
 const IN_SOCK: Storage = &[
@@ -61,12 +62,17 @@ struct FirstConnection {
 }
 
 impl OptionCache {
-    pub(super) fn options(&self, connection: &Socket<'_>, raw: &RawSocket) -> Result<Vec<SocketOption>> {
+    pub(super) fn options(
+        &self,
+        connection: &Socket<'_>,
+        raw: &RawSocket,
+    ) -> Result<Vec<SocketOption>> {
         let tcp = raw.read_as("tcp_sock")?;
         let members: Vec<_> = values(&raw.sock, IN_SOCK).chain(values(&tcp, IN_TCP_SOCK)).collect();
-        let first = self
-            .0
-            .get_or_init(|| FirstConnection { members: members.clone(), options: connection.options() });
+        let first = self.0.get_or_init(|| FirstConnection {
+            members: members.clone(),
+            options: connection.options(),
+        });
 
         let mut same = Vec::new();
         for (index, (_, names)) in IN_SOCK.iter().chain(IN_TCP_SOCK).enumerate() {

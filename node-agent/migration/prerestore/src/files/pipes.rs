@@ -41,8 +41,14 @@ impl Pipe {
         let capacity_bytes = fcntl_getpipe_size(&end)?;
 
         let is_readable = raw.flags()? & libc::O_ACCMODE != libc::O_WRONLY;
-        let data = if is_readable && stream.is_none() { peek(&end, capacity_bytes)? } else { Vec::new() };
-        Ok(Self { stream, owner: Owner::of_inode(&raw.inode, spec)?, capacity_bytes, data: data.into() })
+        let data =
+            if is_readable && stream.is_none() { peek(&end, capacity_bytes)? } else { Vec::new() };
+        Ok(Self {
+            stream,
+            owner: Owner::of_inode(&raw.inode, spec)?,
+            capacity_bytes,
+            data: data.into(),
+        })
     }
 
     pub(super) fn has_data(&self) -> bool {
@@ -83,7 +89,8 @@ impl Ends {
         }
     }
 
-    /// Returns a new descriptor for one of the ends, or for what a path like `/dev/stdout` has opened.
+    /// Returns a new descriptor for one of the ends, or for what a path like `/dev/stdout` has
+    /// opened.
     pub(super) fn open(&self, flags: i32, tables: &mut Tables<'_>) -> i32 {
         match flags & (OPENED | libc::O_ACCMODE) {
             libc::O_RDONLY => tables.fetch(self.reader),

@@ -53,7 +53,11 @@ pub(crate) fn check(container: &Container, resolver: &Resolver) -> Result<()> {
 
 /// Reads the files of a frozen container, whose network must be cut off.
 #[tracing::instrument(name = "files", level = "debug", skip_all)]
-pub(crate) fn read(container: &Container, resolver: &Resolver, loopback: &Loopback) -> Result<Files> {
+pub(crate) fn read(
+    container: &Container,
+    resolver: &Resolver,
+    loopback: &Loopback,
+) -> Result<Files> {
     let survey = Survey::new(container, resolver, loopback)?;
     let found = map_in_parallel(survey.homes.chunks(FILES_PER_JOB), |homes| {
         homes.iter().map(|home| survey.open(*home)?.read()).collect::<Result<Vec<_>>>()
@@ -62,8 +66,12 @@ pub(crate) fn read(container: &Container, resolver: &Resolver, loopback: &Loopba
     let found = found.into_iter().collect::<Result<Vec<_>>>()?;
     survey.ensure_room()?;
 
-    let mut files =
-        Files { tables: survey.tables, open: Vec::new(), pipes: BTreeMap::new(), locks: Vec::new() };
+    let mut files = Files {
+        tables: survey.tables,
+        open: Vec::new(),
+        pipes: BTreeMap::new(),
+        locks: Vec::new(),
+    };
     let mut may_have_locks = false;
     for Found { file, pipe, may_be_locked } in found.into_iter().flatten() {
         if let Some((inode, pipe)) = pipe
@@ -98,15 +106,17 @@ impl RawFile<'_> {
 
         require(!self.has_lease()?, Unsupported::Lock)?;
         let key = [self.file.get("f_path.mnt")?, self.file.get("f_path.dentry")?];
-        let linked =
-            self.survey.resolver.resolve(key, || self.process.proc_path(format_args!("fd/{}", self.fd)))?;
+        let linked = self
+            .survey
+            .resolver
+            .resolve(key, || self.process.proc_path(format_args!("fd/{}", self.fd)))?;
         let name = match &linked {
             Linked::Unnamed(file) if file.directory.is_none() && self.is_uncounted_writer()? => {
                 return Ok(Kind::Plain(Object::Memfd(file.inode())));
             }
             Linked::Unnamed(file) => {
-                let is_linkable =
-                    file.directory.is_some() && self.process.threads[0].handle.is_linkable(self.fd)?;
+                let is_linkable = file.directory.is_some()
+                    && self.process.threads[0].handle.is_linkable(self.fd)?;
                 return Ok(Kind::Plain(Object::Unnamed { inode: file.inode(), is_linkable }));
             }
             Linked::Other(name) if is_usable => name.to_str().unwrap_or_default(),
@@ -115,9 +125,9 @@ impl RawFile<'_> {
 
         Ok(match name {
             "anon_inode:inotify" => Kind::Plain(Object::Inotify(Inotify::read(self)?)),
-            "anon_inode:[pidfd]" => {
-                Kind::Plain(Object::Pidfd(self.pidfd_process()?.ok_or(Unsupported::File(name.into()))?))
-            }
+            "anon_inode:[pidfd]" => Kind::Plain(Object::Pidfd(
+                self.pidfd_process()?.ok_or(Unsupported::File(name.into()))?,
+            )),
             "anon_inode:[eventpoll]" => Kind::Epoll,
             "anon_inode:[eventfd]" => Kind::Event(EventKind::Counter),
             "anon_inode:[signalfd]" => Kind::Event(EventKind::Signals),
@@ -156,7 +166,8 @@ impl RawFile<'_> {
             Kind::Socket(socket) => Object::Inet(Box::new(InetSocket::read(&socket, self)?)),
         };
 
-        let file = OpenFile { flags: self.flags()?, position, recipient: self.recipient()?, object };
+        let file =
+            OpenFile { flags: self.flags()?, position, recipient: self.recipient()?, object };
         self.survey.resolver.budget.charge((&file, &pipe))?;
         Ok(Found { file, pipe, may_be_locked: self.inode.is_set("i_flctx")? })
     }
@@ -176,12 +187,14 @@ impl RawFile<'_> {
         Ok(locks.get::<u64>("flc_lease.next")? != locks.address_of("flc_lease")?)
     }
 
-    /// Returns `None` for a process that has exited, or a single thread (`PIDFD_THREAD`, which is `O_EXCL`).
+    /// Returns `None` for a process that has exited, or a single thread (`PIDFD_THREAD`, which is
+    /// `O_EXCL`).
     fn pidfd_process(&self) -> io::Result<Option<Id>> {
         if self.flags()? & libc::O_EXCL != 0 {
             return Ok(None);
         }
-        let info = std::fs::read_to_string(self.process.proc_path(format_args!("fdinfo/{}", self.fd)))?;
+        let info =
+            std::fs::read_to_string(self.process.proc_path(format_args!("fdinfo/{}", self.fd)))?;
         let pid = info.lines().find_map(|line| line.strip_prefix("Pid:")?.trim().parse().ok());
         Ok(pid.and_then(|pid| self.survey.container.by_pid(pid)).map(|process| process.id))
     }
@@ -196,8 +209,10 @@ impl RawFile<'_> {
             return Ok(None);
         }
 
-        let IoSignals { signal, owner: [kind, pid], users } = io_signals(self.duplicate()?.as_fd())?;
-        let mut recipient = SignalRecipient { kind: kind.unsigned_abs(), process: 0, users: [0; 2], signal };
+        let IoSignals { signal, owner: [kind, pid], users } =
+            io_signals(self.duplicate()?.as_fd())?;
+        let mut recipient =
+            SignalRecipient { kind: kind.unsigned_abs(), process: 0, users: [0; 2], signal };
         if pid != 0 {
             let Survey { container, spec, .. } = self.survey;
             recipient.process = container.by_pid(pid).ok_or(Unsupported::Signal(libc::SIGIO))?.id;

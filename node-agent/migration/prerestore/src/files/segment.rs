@@ -42,9 +42,14 @@ impl Segment {
         const IPV4_HEADER: &[u8] = &[0x45, 0, 0, 0, 0, 0, 0, 0, u8::MAX, TCP, 0, 0];
         const IPV6_HEADER: &[u8] = &[0x60, 0, 0, 0, 0, TCP_BYTES, TCP, u8::MAX];
 
-        let (header, addresses) = match (self.from.ip().to_canonical(), self.to.ip().to_canonical()) {
-            (IpAddr::V4(from), IpAddr::V4(to)) => (IPV4_HEADER, [from.octets(), to.octets()].concat()),
-            (IpAddr::V6(from), IpAddr::V6(to)) => (IPV6_HEADER, [from.octets(), to.octets()].concat()),
+        let (header, addresses) = match (self.from.ip().to_canonical(), self.to.ip().to_canonical())
+        {
+            (IpAddr::V4(from), IpAddr::V4(to)) => {
+                (IPV4_HEADER, [from.octets(), to.octets()].concat())
+            }
+            (IpAddr::V6(from), IpAddr::V6(to)) => {
+                (IPV6_HEADER, [from.octets(), to.octets()].concat())
+            }
             _ => return Err(Error::Invalid("address")),
         };
 
@@ -52,7 +57,9 @@ impl Segment {
         tcp.extend([self.sequence, self.acknowledged].map(u32::to_be_bytes).concat());
         tcp.extend([TCP_BYTES << 2, self.flags]);
         tcp.extend(self.window.to_be_bytes());
-        tcp.extend(checksum(&[&addresses[..], &[0, TCP, 0, TCP_BYTES], &tcp].concat()).to_be_bytes());
+        tcp.extend(
+            checksum(&[&addresses[..], &[0, TCP, 0, TCP_BYTES], &tcp].concat()).to_be_bytes(),
+        );
         tcp.extend([0, 0]);
 
         Ok([header, &addresses, &tcp].concat())

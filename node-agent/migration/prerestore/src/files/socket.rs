@@ -38,7 +38,8 @@ impl RawSocket {
 
         let is_supported = matches!(
             (family, (kind, protocol)),
-            (AF_UNIX, _) | (AF_INET | AF_INET6, (SOCK_STREAM, IPPROTO_TCP) | (SOCK_DGRAM, IPPROTO_UDP))
+            (AF_UNIX, _)
+                | (AF_INET | AF_INET6, (SOCK_STREAM, IPPROTO_TCP) | (SOCK_DGRAM, IPPROTO_UDP))
         );
         require(is_supported, Unsupported::SocketType { family, kind, protocol })?;
         require_unset(&sock, &["sk_filter"])?;
@@ -69,7 +70,9 @@ impl RawSocket {
 }
 
 pub(super) fn require_unset(of: &KernelStruct, members: &[&'static str]) -> Result<()> {
-    members.iter().try_for_each(|member| require(!of.is_set(member)?, Unsupported::SocketFeature(member)))
+    members
+        .iter()
+        .try_for_each(|member| require(!of.is_set(member)?, Unsupported::SocketFeature(member)))
 }
 
 /// Returns up to `capacity` queued bytes, which stay queued.
@@ -82,7 +85,8 @@ pub(super) fn peek(socket: &OwnedFd, capacity: usize) -> Result<Vec<u8>> {
 
 /// Returns all that a stream has received and nobody has read.
 pub(super) fn unread_bytes(socket: &OwnedFd) -> Result<Vec<u8>> {
-    let length = usize::try_from(rustix::io::ioctl_fionread(socket)?).map_err(|_| Unsupported::Size)?;
+    let length =
+        usize::try_from(rustix::io::ioctl_fionread(socket)?).map_err(|_| Unsupported::Size)?;
     let data = if length == 0 { Vec::new() } else { peek(socket, length)? };
     require(data.len() == length, Unsupported::SocketFeature("sk_receive_queue"))?;
     Ok(data)
@@ -102,7 +106,10 @@ pub(super) fn send(fd: i32, data: &[u8], script: &mut Script) {
 /// Unlike `SO_SNDBUF`, this isn't capped at the target's `wmem_max`. It changes [`SO_BUF_LOCK`].
 pub(super) fn resize_buffers(fd: i32, sizes: Option<[u32; 2]>, script: &mut Script) -> Result<()> {
     if let Some([send_bytes, receive_bytes]) = sizes {
-        require(send_bytes.max(receive_bytes) <= BUFFER_BYTES_MAX, Error::Invalid("socket buffer"))?;
+        require(
+            send_bytes.max(receive_bytes) <= BUFFER_BYTES_MAX,
+            Error::Invalid("socket buffer"),
+        )?;
         script.push(Step::ResizeBuffers { fd, send_bytes, receive_bytes });
     }
     Ok(())
@@ -113,6 +120,8 @@ pub(super) fn encode(address: SocketAddr) -> Vec<u8> {
     let port = address.port().to_be_bytes();
     match address.ip() {
         IpAddr::V4(ip) => [&AF_INET.to_le_bytes()[..2], &port, &ip.octets(), &[0; 8]].concat(),
-        IpAddr::V6(ip) => [&AF_INET6.to_le_bytes()[..2], &port, &[0; 4], &ip.octets(), &[0; 4]].concat(),
+        IpAddr::V6(ip) => {
+            [&AF_INET6.to_le_bytes()[..2], &port, &[0; 4], &ip.octets(), &[0; 4]].concat()
+        }
     }
 }

@@ -36,7 +36,8 @@ pub(super) struct Survey<'a> {
     loopback: &'a Loopback,
 }
 
-/// Blocks a task's loopback traffic, from its first local connection until all its containers are read.
+/// Blocks a task's loopback traffic, from its first local connection until all its containers are
+/// read.
 pub(crate) type Loopback = OnceLock<Option<LoopbackBlock>>;
 
 /// The first descriptor of a file.
@@ -80,7 +81,8 @@ impl<'a> Survey<'a> {
         Ok(survey)
     }
 
-    /// TCP inside a task goes on while the task is frozen, and could move data between two readings.
+    /// TCP inside a task goes on while the task is frozen, and could move data between two
+    /// readings.
     pub(super) fn block_loopback(&self) -> io::Result<()> {
         match self.loopback.get_or_init(|| LoopbackBlock::new(self.spec.container.init).ok()) {
             Some(_) => Ok(()),
@@ -106,7 +108,10 @@ impl<'a> Survey<'a> {
             if file == self.homes.len() {
                 self.homes.push(Home { process, fd, address });
             }
-            table.insert(fd, Descriptor { file, closes_on_exec: on_exec[index / 8] >> (index % 8) & 1 == 1 });
+            table.insert(
+                fd,
+                Descriptor { file, closes_on_exec: on_exec[index / 8] >> (index % 8) & 1 == 1 },
+            );
         }
 
         self.tables.insert(process.id, table);
@@ -114,11 +119,12 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    /// While it is built, a process holds a pidfd of each that it takes files from, and init holds all
-    /// files without a name.
+    /// While it is built, a process holds a pidfd of each that it takes files from, and init holds
+    /// all files without a name.
     pub(super) fn ensure_room(&self) -> Result<()> {
         for (&id, table) in &self.tables {
-            let donors: BTreeSet<_> = table.values().map(|one| self.homes[one.file].process.id).collect();
+            let donors: BTreeSet<_> =
+                table.values().map(|one| self.homes[one.file].process.id).collect();
             let unnamed = if id == INIT { self.resolver.unnamed_files().len() } else { 0 };
 
             let needed = table.len() + donors.len() + unnamed + SPARE_FDS;

@@ -1,8 +1,8 @@
 //! Gets each open file to its descriptors.
 //!
-//! The kernel gives a new file the lowest free descriptor, so a model of the tables knows each call's
-//! result in advance. A new descriptor is at once *settled* at the numbers that the task has for it, or
-//! *parked* at one that the task doesn't use. So no wanted number is ever in the way.
+//! The kernel gives a new file the lowest free descriptor, so a model of the tables knows each
+//! call's result in advance. A new descriptor is at once *settled* at the numbers that the task has
+//! for it, or *parked* at one that the task doesn't use. So no wanted number is ever in the way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -40,7 +40,8 @@ struct ProcessTable {
 }
 
 impl<'a> Tables<'a> {
-    /// The tables start empty, except for the descriptors that init has `held`. Those must be parked first.
+    /// The tables start empty, except for the descriptors that init has `held`. Those must be
+    /// parked first.
     pub(super) fn new(
         wanted: &BTreeMap<Id, Table>,
         files: usize,
@@ -58,7 +59,11 @@ impl<'a> Tables<'a> {
                     homes.push(Place { process, fd });
                 }
                 table.wanted.insert(fd);
-                table.missing.entry(descriptor.file).or_default().push((fd, descriptor.closes_on_exec));
+                table
+                    .missing
+                    .entry(descriptor.file)
+                    .or_default()
+                    .push((fd, descriptor.closes_on_exec));
             }
         }
         require(homes.len() == files, Error::Invalid("number of files"))?;
@@ -93,7 +98,10 @@ impl<'a> Tables<'a> {
         fd
     }
 
-    pub(super) fn open(&mut self, create: impl FnOnce(i32, &mut Script) -> Result<()>) -> Result<i32> {
+    pub(super) fn open(
+        &mut self,
+        create: impl FnOnce(i32, &mut Script) -> Result<()>,
+    ) -> Result<i32> {
         let fd = self.next_fd();
         create(fd, self.script).map(|()| fd)
     }

@@ -1,7 +1,7 @@
 //! TCP connections, which the target recreates in repair mode (`TCP_REPAIR` in linux/tcp.h).
 //!
-//! Repair mode knows only established connections. One that is closing is restored as it was before its
-//! FINs, and then sends or receives them again.
+//! Repair mode knows only established connections. One that is closing is restored as it was before
+//! its FINs, and then sends or receives them again.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -138,15 +138,17 @@ impl Connection {
     /// Returns whether the buffers of a new socket might be too small.
     pub(super) fn is_busy(&self) -> bool {
         let [.., receive_window, _] = self.window;
-        let queued =
-            self.incoming.unread.len() + self.outgoing.unacknowledged.len() + self.outgoing.unsent.len();
+        let queued = self.incoming.unread.len()
+            + self.outgoing.unacknowledged.len()
+            + self.outgoing.unsent.len();
         queued > 4 << 10 || receive_window > 128 << 10
     }
 
     /// Connects a new socket, which sends nothing yet.
     pub(super) fn repair(&self, fd: i32, local: SocketAddr, script: &mut Script) -> Result<()> {
         let Self { incoming, outgoing, .. } = self;
-        let unread_bytes = u32::try_from(incoming.unread.len()).map_err(|_| Error::Invalid("queue"))?;
+        let unread_bytes =
+            u32::try_from(incoming.unread.len()).map_err(|_| Error::Invalid("queue"))?;
 
         set(fd, TCP_REPAIR, [REPAIR_ON], script);
         set(fd, TCP_REPAIR_QUEUE, [SEND_QUEUE], script);
@@ -186,7 +188,12 @@ impl Connection {
         }
 
         // The answer to a probe restarts a transfer, and an idle connection needs none.
-        set(fd, TCP_REPAIR, [if outgoing.is_empty() { REPAIR_OFF } else { REPAIR_OFF_WITH_PROBE }], script);
+        set(
+            fd,
+            TCP_REPAIR,
+            [if outgoing.is_empty() { REPAIR_OFF } else { REPAIR_OFF_WITH_PROBE }],
+            script,
+        );
         send(fd, &outgoing.unsent, script);
         if outgoing.fin == Fin::Queued {
             call!(script, shutdown(fd, libc::SHUT_WR));
@@ -200,7 +207,13 @@ impl Connection {
 
     /// The socket must not acknowledge the FIN, because a peer that is gone would reset it. So for
     /// that time it has a source route (RFC 791) that leads nowhere.
-    fn receive_fin(&self, fd: i32, local: SocketAddr, spare_fd: i32, script: &mut Script) -> Result<()> {
+    fn receive_fin(
+        &self,
+        fd: i32,
+        local: SocketAddr,
+        spare_fd: i32,
+        script: &mut Script,
+    ) -> Result<()> {
         const VIA_RESERVED_ADDRESS: &[u8] = &[137, 7, 4, 240, 0, 0, 1, 0];
 
         let set_route = |route: &[u8], script: &mut Script| {
@@ -291,7 +304,10 @@ impl Outgoing {
 pub(super) fn initial_sequence(socket: &RawSocket) -> Result<u32> {
     let tcp = socket.read_as("tcp_sock")?;
     let sequence: u32 = tcp.get("snd_una")?;
-    require(tcp.get::<u32>("write_seq")? == sequence.wrapping_add(1), Unsupported::TcpState(SYN_SENT))?;
+    require(
+        tcp.get::<u32>("write_seq")? == sequence.wrapping_add(1),
+        Unsupported::TcpState(SYN_SENT),
+    )?;
     Ok(sequence)
 }
 
@@ -338,7 +354,8 @@ fn connect_in_repair(fd: i32, addresses: [SocketAddr; 2], script: &mut Script) {
     call!(script, connect(fd, &peer[..], peer.len()));
 }
 
-/// Reads the last `length` bytes that the task has written. Only this needs the original in repair mode.
+/// Reads the last `length` bytes that the task has written. Only this needs the original in repair
+/// mode.
 fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
     /// The first segment may be partly acknowledged.
     const SEGMENT_BYTES_MAX: usize = 64 << 10;
@@ -346,7 +363,8 @@ fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
         return Ok(Vec::new());
     }
 
-    let set = |option, value: u32| options::set(fd.as_fd(), (IPPROTO_TCP, option), &value.to_ne_bytes());
+    let set =
+        |option, value: u32| options::set(fd.as_fd(), (IPPROTO_TCP, option), &value.to_ne_bytes());
     let reuses_address = socket_reuseaddr(fd)?;
     set(TCP_REPAIR, REPAIR_ON)?;
     set(TCP_REPAIR_QUEUE, SEND_QUEUE)?;
@@ -355,7 +373,8 @@ fn send_queue(fd: &OwnedFd, length: usize) -> Result<Vec<u8>> {
     set_socket_reuseaddr(fd, reuses_address)?;
 
     let mut queue = queue?;
-    let acknowledged = queue.len().checked_sub(length).ok_or(Unsupported::SocketFeature("sk_write_queue"))?;
+    let acknowledged =
+        queue.len().checked_sub(length).ok_or(Unsupported::SocketFeature("sk_write_queue"))?;
     Ok(queue.split_off(acknowledged))
 }
 

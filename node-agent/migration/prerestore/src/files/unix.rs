@@ -1,5 +1,5 @@
-//! Unix sockets (unix(7)). Each is made again by the calls, the process and the user that first made it,
-//! so that addresses and `SO_PEERCRED` stay the same.
+//! Unix sockets (unix(7)). Each is made again by the calls, the process and the user that first
+//! made it, so that addresses and `SO_PEERCRED` stay the same.
 
 mod queue;
 
@@ -109,7 +109,9 @@ pub(super) fn check_connections(files: &[OpenFile]) -> Result<()> {
             server_address(server, files)?;
         }
     }
-    (0..files.len()).filter_map(|id| End::of(id, files)).try_for_each(|end| end.origin(files).map(drop))
+    (0..files.len())
+        .filter_map(|id| End::of(id, files))
+        .try_for_each(|end| end.origin(files).map(drop))
 }
 
 impl UnixSocket {
@@ -132,8 +134,10 @@ impl UnixSocket {
             Role::Connected(Link { peer: peer(&unix, raw)?, maker: Actor::read(socket, &fd, raw)? })
         } else {
             require(queue.is_empty() || address.is_some(), Unsupported::UnixMessage)?;
-            let file =
-                address.as_ref().and_then(|address| path_of(address)).map(|path| bound_file(path, &fd, raw));
+            let file = address
+                .as_ref()
+                .and_then(|address| path_of(address))
+                .map(|path| bound_file(path, &fd, raw));
             let listener = if socket.state == LISTENING {
                 Some((Actor::read(socket, &fd, raw)?, socket.backlog()?))
             } else {
@@ -157,7 +161,12 @@ impl UnixSocket {
     }
 
     /// Creates and settles the socket, and its peer.
-    pub(super) fn create(&self, id: FileId, files: &[OpenFile], tables: &mut Tables<'_>) -> Result<()> {
+    pub(super) fn create(
+        &self,
+        id: FileId,
+        files: &[OpenFile],
+        tables: &mut Tables<'_>,
+    ) -> Result<()> {
         match &self.role {
             Role::Connected(link) => End { id, socket: self, link }.create(files, tables),
             Role::Client { server } => {
@@ -209,7 +218,8 @@ impl UnixSocket {
 
     fn open(&self, tables: &mut Tables<'_>) -> Place {
         let fd = tables.next_fd();
-        call!(tables.script, socket(libc::AF_UNIX, self.kind | libc::SOCK_NONBLOCK, 0)).returning(fd);
+        call!(tables.script, socket(libc::AF_UNIX, self.kind | libc::SOCK_NONBLOCK, 0))
+            .returning(fd);
         tables.park(fd)
     }
 
@@ -249,7 +259,10 @@ impl<'a> End<'a> {
             return Ok(Origin::Pair { peer: None });
         };
         let peer = Self::of(peer, files).ok_or(Unsupported::UnixConnection)?;
-        require(peer.link.peer == Some(self.id) && peer.id != self.id, Unsupported::UnixConnection)?;
+        require(
+            peer.link.peer == Some(self.id) && peer.id != self.id,
+            Unsupported::UnixConnection,
+        )?;
 
         let (address, server, client) = match (&self.socket.address, &peer.socket.address) {
             (None, None) if self.link.maker == peer.link.maker => {
@@ -320,8 +333,8 @@ impl Actor {
 
         require(socket.sock.is_set("sk_peer_cred")?, Unsupported::UnixConnection)?;
 
-        // After CRIU's restore, a BPF program may answer in the kernel's place. It rejects a short buffer,
-        // and has the container's own IDs.
+        // After CRIU's restore, a BPF program may answer in the kernel's place. It rejects a short
+        // buffer, and has the container's own IDs.
         let mut pid = [0; 4];
         if sys::get(fd.as_fd(), PEER_CREDENTIALS, &mut pid).is_err() {
             let mut stored = [[0; 4]; 3];
@@ -338,7 +351,10 @@ impl Actor {
                 .by_pid(i32::from_ne_bytes(pid))
                 .ok_or(Unsupported::UnixConnection)?
                 .id,
-            identity: Identity::read(&socket.sock.follow("sk_peer_cred", "cred")?, raw.survey.spec)?,
+            identity: Identity::read(
+                &socket.sock.follow("sk_peer_cred", "cred")?,
+                raw.survey.spec,
+            )?,
         })
     }
 
@@ -349,7 +365,9 @@ impl Actor {
 
 /// Only socketpair(2) gives a datagram socket its peer's credentials.
 fn is_client(socket: &RawSocket, unix: &KernelStruct) -> Result<bool> {
-    Ok(socket.kind == libc::SOCK_DGRAM && unix.is_set("peer")? && !socket.sock.is_set("sk_peer_cred")?)
+    Ok(socket.kind == libc::SOCK_DGRAM
+        && unix.is_set("peer")?
+        && !socket.sock.is_set("sk_peer_cred")?)
 }
 
 fn server_address(server: FileId, files: &[OpenFile]) -> Result<&[u8]> {
@@ -404,8 +422,9 @@ fn bound_file(path: &CStr, socket: &OwnedFd, raw: &RawFile<'_>) -> Result<Owner>
 
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let found = openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT).and_then(fstat);
-    let is_there = found
-        .is_ok_and(|found| (found.st_dev, found.st_ino, found.st_nlink) == (bound.dev(), bound.ino(), 1));
+    let is_there = found.is_ok_and(|found| {
+        (found.st_dev, found.st_ino, found.st_nlink) == (bound.dev(), bound.ino(), 1)
+    });
     require(is_there, Unsupported::File(name.into()))?;
     Owner::of(&bound, raw.survey.spec)
 }

@@ -1,8 +1,8 @@
-//! Turns one address space into another, keeping what pages it can. The target makes the changes, and
-//! the source computes them too, to learn which pages the target loses.
+//! Turns one address space into another, keeping what pages it can. The target makes the changes,
+//! and the source computes them too, to learn which pages the target loses.
 //!
-//! The kernel doesn't join two mappings that both have pages, and mremap(2) fails across the seam. So
-//! each new mapping grows from a piece of just one old mapping.
+//! The kernel doesn't join two mappings that both have pages, and mremap(2) fails across the seam.
+//! So each new mapping grows from a piece of just one old mapping.
 
 use dray_process::ranges::{Ranges, Span};
 
@@ -84,7 +84,11 @@ impl AddressSpace {
             changes.push(Change::MoveVdso { from: self.vdso.clone(), to: vdso.to_vec() });
         }
         changes.extend(additions);
-        Diff { changes, kept, result: Self { vdso: vdso.to_vec(), mappings: mappings.to_vec(), inherited } }
+        Diff {
+            changes,
+            kept,
+            result: Self { vdso: vdso.to_vec(), mappings: mappings.to_vec(), inherited },
+        }
     }
 
     /// Finds the old mapping of which `new` can keep the most.
@@ -98,10 +102,13 @@ impl AddressSpace {
             .max_by_key(|old| old.span.intersect(new.span).bytes())
     }
 
-    /// Returns whether the kernel joins a new mapping to `old` above it, and not to the one `below`.
+    /// Returns whether the kernel joins a new mapping to `old` above it, and not to the one
+    /// `below`.
     fn can_grow_down(&self, old: &Mapping, new: &Mapping, below: Option<&Mapping>) -> bool {
         let has_rival = below.is_some_and(|below| {
-            below.span.end == new.span.start && below.flags == new.flags && shows_the_same(below, new)
+            below.span.end == new.span.start
+                && below.flags == new.flags
+                && shows_the_same(below, new)
         });
         new.backing == Backing::Anonymous
             && new.flags & WRITE != 0
@@ -142,7 +149,8 @@ mod tests {
         let mut pages = Pages::new();
         for Mapping { span, flags, backing, offset } in mappings {
             for address in addresses(*span) {
-                let offset = (*backing != Backing::Anonymous).then_some(offset + address - span.start);
+                let offset =
+                    (*backing != Backing::Anonymous).then_some(offset + address - span.start);
                 pages.insert(address, (*flags, offset));
             }
         }
@@ -150,28 +158,30 @@ mod tests {
     }
 
     fn any_mappings() -> impl Strategy<Value = Vec<Mapping>> {
-        prop::collection::vec((0..2_u64, 1..5_u64, 1..4_u64, prop::option::of(0..2_u64)), 0..8).prop_map(
-            |shapes| {
+        prop::collection::vec((0..2_u64, 1..5_u64, 1..4_u64, prop::option::of(0..2_u64)), 0..8)
+            .prop_map(|shapes| {
                 let mut mappings = Vec::<Mapping>::new();
                 for (gap, length, flags, shift) in shapes {
                     let start = mappings.last().map_or(0, |last| last.span.end) + gap * PAGE_BYTES;
                     mappings.push(Mapping {
                         span: Span { start, end: start + length * PAGE_BYTES },
                         flags,
-                        backing: shift
-                            .map_or(Backing::Anonymous, |_| Backing::SharedMemory { inode: [0, 1] }),
+                        backing: shift.map_or(Backing::Anonymous, |_| Backing::SharedMemory {
+                            inode: [0, 1],
+                        }),
                         offset: shift.map_or(0, |shift| start + shift * PAGE_BYTES),
                     });
                 }
                 mappings
-            },
-        )
+            })
     }
 
     /// Applies a change as the kernel would, and panics where the kernel would fail.
     fn simulate(change: &Change, memory: &mut Pages) {
         match change {
-            Change::Unmap(span) => memory.retain(|address, _| !(span.start..span.end).contains(address)),
+            Change::Unmap(span) => {
+                memory.retain(|address, _| !(span.start..span.end).contains(address))
+            }
             Change::Protect(span, protection) => {
                 for address in addresses(*span) {
                     memory.get_mut(&address).unwrap().0 = *protection;

@@ -15,14 +15,16 @@ use crate::threads::ThreadState;
 use crate::tree::{self, Node};
 use crate::{INIT, Id, files, system_v, unnamed};
 
-/// `CAP_NET_ADMIN` and `CAP_SYS_ADMIN`, with which a task can change what the target sets up by itself.
+/// `CAP_NET_ADMIN` and `CAP_SYS_ADMIN`, with which a task can change what the target sets up by
+/// itself.
 const ADMIN_CAPABILITIES: u64 = 1 << 12 | 1 << 21;
 
 /// Runs the readers that a running container doesn't notice, for their errors.
 pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()> {
     let sandbox = &spec.sandbox;
-    let is_ordinary =
-        !sandbox.filters.is_empty() && !sandbox.allows_rseq && sandbox.capabilities & ADMIN_CAPABILITIES == 0;
+    let is_ordinary = !sandbox.filters.is_empty()
+        && !sandbox.allows_rseq
+        && sandbox.capabilities & ADMIN_CAPABILITIES == 0;
     require(is_ordinary, Unsupported::Sandbox)?;
 
     let resolver = Resolver::new(spec);
@@ -36,7 +38,8 @@ pub(super) fn check(container: &Container, spec: &Arc<SourceSpec>) -> Result<()>
         Settings::read(process, &resolver)?;
         ThreadState::read(&process.threads[0], process, spec)?;
     }
-    // Zombies are left to the freeze. They are short-lived, and each newer child would look like one.
+    // Zombies are left to the freeze. They are short-lived, and each newer child would look like
+    // one.
     groups(container, &[])?;
     system_v::Unclaimed::read(container.init()?)?;
     Namespaces::read(container.init()?, &spec.container.mounts)?;

@@ -83,7 +83,8 @@ impl Describer {
         };
         state.complete_connects();
 
-        // Even a frozen process can be killed, and then its structs may have been freed while they were read.
+        // Even a frozen process can be killed, and then its structs may have been freed while they
+        // were read.
         for process in container.0.values() {
             let mm = process.threads[0].handle.read()?.get::<u64>("mm")?;
             require(mm == process.task().get::<u64>("mm")?, Unsupported::Unsettled)?;
@@ -109,15 +110,19 @@ impl Describer {
             vdso::ensure_unmodified(process, &kernel_vdso)?;
 
             let listing = &listings[&process.id];
-            let memory = LateMemory::read(process.pid, listing, &follower.originals[&process.id].present)?;
+            let memory =
+                LateMemory::read(process.pid, listing, &follower.originals[&process.id].present)?;
             let aio = listing
                 .aio_rings
                 .iter()
                 .map(|ring| resolver.budget.charge(AioContext::read(process, *ring)?));
             let threads = read_threads(process, stopped, resolver, host)?;
             let positions = threads.iter().map(|(_, registers)| registers.instruction_pointer());
-            let vdso =
-                if self.replaces_vdso { Some(Proxy::read(process.pid, listing, positions)?) } else { None };
+            let vdso = if self.replaces_vdso {
+                Some(Proxy::read(process.pid, listing, positions)?)
+            } else {
+                None
+            };
 
             let state = ProcessState {
                 settings: resolver.budget.charge(Settings::read(process, resolver)?)?,
@@ -141,8 +146,11 @@ fn read_threads(
 ) -> Result<Vec<(ThreadState, Registers)>> {
     let mut threads = Vec::new();
     for thread in &process.threads {
-        let registers =
-            stopped.registers(thread.tid)?.for_target(process.pid, thread.handle, host.monotonic())?;
+        let registers = stopped.registers(thread.tid)?.for_target(
+            process.pid,
+            thread.handle,
+            host.monotonic(),
+        )?;
         let state = ThreadState::read(thread, process, &resolver.spec)?;
         threads.push(resolver.budget.charge((state, registers))?);
     }
@@ -156,7 +164,8 @@ fn shared_memory(resolver: &Resolver) -> Result<Vec<SharedState>> {
 
 /// Scans find only the memfds that are mapped.
 fn small_files(follower: &Follower, resolver: &Resolver) -> Result<Vec<SmallFile>> {
-    let unsent = resolver.unnamed_files().into_values().filter(|file| !follower.shared.has(file.inode()));
+    let unsent =
+        resolver.unnamed_files().into_values().filter(|file| !follower.shared.has(file.inode()));
     unsent.map(|file| resolver.budget.charge(SmallFile::read(&file, &resolver.spec)?)).collect()
 }
 

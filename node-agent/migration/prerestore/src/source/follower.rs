@@ -39,7 +39,8 @@ pub(super) struct ContainerScan {
 }
 
 impl Follower {
-    /// Fails for most containers that the freeze would find [`Unsupported`]. This has no effect on them.
+    /// Fails for most containers that the freeze would find [`Unsupported`]. This has no effect on
+    /// them.
     pub(super) fn new(spec: SourceSpec) -> Result<Self> {
         const ATTEMPTS: usize = 3;
 
@@ -55,8 +56,12 @@ impl Follower {
         let mut reasons = Vec::new();
         while reasons.len() < ATTEMPTS {
             match check(&source.running_container()?, &source.spec) {
-                Err(Error::Unsupported(reason)) if reason != Unsupported::Unsettled => reasons.push(reason),
-                Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => return Err(cause.into()),
+                Err(Error::Unsupported(reason)) if reason != Unsupported::Unsettled => {
+                    reasons.push(reason)
+                }
+                Err(Error::Os(cause)) if cause.kind() == ErrorKind::Unsupported => {
+                    return Err(cause.into());
+                }
                 _ => return Ok(source),
             }
         }
@@ -80,28 +85,33 @@ impl Follower {
             }
         }
         if is_first {
-            WriteTracker::wait_for_direct_reads(self.originals.values_mut().map(|one| &mut one.tracker));
+            WriteTracker::wait_for_direct_reads(
+                self.originals.values_mut().map(|one| &mut one.tracker),
+            );
         }
 
         self.add_zombie_leaders(&container);
         self.shared.find(&resolver);
         self.shared.compare_running(&self.originals);
 
-        let private = self.originals.iter().map(|(id, original)| original.unsent_bytes(self.mirrors.get(id)));
+        let private =
+            self.originals.iter().map(|(id, original)| original.unsent_bytes(self.mirrors.get(id)));
         Ok(private.sum::<u64>() + self.shared.unsent_bytes())
     }
 
     /// Scans the frozen container. If it is thawed again, the rounds can go on.
     #[instrument(level = "debug", skip_all)]
     pub(super) fn scan_frozen(&mut self) -> Result<ContainerScan> {
-        let processes =
-            map_in_parallel(self.spec.container.freezer.pids()?, |pid| Process::read(pid, self.namespace));
+        let processes = map_in_parallel(self.spec.container.freezer.pids()?, |pid| {
+            Process::read(pid, self.namespace)
+        });
         let container = processes.into_iter().collect::<Result<Container>>()?;
         let resolver = Resolver::new(&self.spec);
 
-        let scanned = map_in_parallel(self.take_originals(&container), |(process, mut original)| {
-            (process.id, original.scan_frozen(process, &resolver), original)
-        });
+        let scanned =
+            map_in_parallel(self.take_originals(&container), |(process, mut original)| {
+                (process.id, original.scan_frozen(process, &resolver), original)
+            });
         let mut listings = Vec::new();
         for (id, listing, original) in scanned {
             self.originals.insert(id, original);
@@ -110,7 +120,11 @@ impl Follower {
         self.add_zombie_leaders(&container);
         self.shared.find(&resolver);
 
-        Ok(ContainerScan { container, listings: listings.into_iter().collect::<Result<_>>()?, resolver })
+        Ok(ContainerScan {
+            container,
+            listings: listings.into_iter().collect::<Result<_>>()?,
+            resolver,
+        })
     }
 
     /// Brings the copy up to the last scan, or as far as the sink allows.
@@ -130,12 +144,16 @@ impl Follower {
         let is_complete = self.originals.keys().eq(self.mirrors.keys())
             && self.originals.values().all(Original::is_sent)
             && self.shared.unsent_bytes() == 0;
-        require(is_complete, io::Error::other("failed to read all of the frozen container's memory"))
+        require(
+            is_complete,
+            io::Error::other("failed to read all of the frozen container's memory"),
+        )
     }
 
     /// Returns the size of the container's memory at the last scan.
     pub(super) fn memory_bytes(&self) -> u64 {
-        self.originals.values().map(|original| original.present.bytes()).sum::<u64>() + self.shared.bytes()
+        self.originals.values().map(|original| original.present.bytes()).sum::<u64>()
+            + self.shared.bytes()
     }
 
     fn send_processes(&mut self, sink: &mut dyn Sink) -> Result<()> {
@@ -160,20 +178,24 @@ impl Follower {
         }
 
         let mappings = || self.mirrors.values().flat_map(|mirror| &mirror.layout.mappings);
-        self.shared
-            .send_removals(|inode| mappings().any(|one| one.backing == Backing::SharedMemory { inode }), sink)
+        self.shared.send_removals(
+            |inode| mappings().any(|one| one.backing == Backing::SharedMemory { inode }),
+            sink,
+        )
     }
 
     /// Removes what the copy has too much, and returns the processes that it should have, in order.
     fn send_exits(&mut self, sink: &mut dyn Sink) -> Result<Vec<Id>> {
-        let order =
-            tree::creation_order(&self.originals.iter().map(|(id, one)| (*id, &one.layout.node)).collect());
+        let order = tree::creation_order(
+            &self.originals.iter().map(|(id, one)| (*id, &one.layout.node)).collect(),
+        );
         if order.is_empty() {
             return Ok(order);
         }
 
         let have = tree_of(&self.mirrors);
-        let want: Tree<'_> = order.iter().map(|id| (*id, &self.originals[id].layout.node)).collect();
+        let want: Tree<'_> =
+            order.iter().map(|id| (*id, &self.originals[id].layout.node)).collect();
         let exits = tree::plan_exits(&have, &want);
 
         for (process, thread) in &exits {
@@ -189,8 +211,8 @@ impl Follower {
         Ok(order)
     }
 
-    /// Returns at most one process per address space, because a scan of one would reset the dirty pages of
-    /// the others. After vfork(2), that is the parent.
+    /// Returns at most one process per address space, because a scan of one would reset the dirty
+    /// pages of the others. After vfork(2), that is the parent.
     fn running_container(&self) -> Result<Container> {
         let mut by_memory = BTreeMap::<u64, Vec<Process>>::new();
         for pid in self.spec.container.freezer.pids()? {
@@ -206,8 +228,8 @@ impl Follower {
         Ok(owners.collect())
     }
 
-    /// These have to exist before their sessions' members, which would hold their IDs. So their copies
-    /// live until the freeze, without memory.
+    /// These have to exist before their sessions' members, which would hold their IDs. So their
+    /// copies live until the freeze, without memory.
     fn add_zombie_leaders(&mut self, container: &Container) {
         for leader in container.zombie_leaders(self.namespace) {
             self.originals.insert(leader.id, Original::new(&leader, self.spec.tracking));
@@ -221,7 +243,10 @@ impl Follower {
         let mut pairs = Vec::new();
         for (id, process) in &container.0 {
             let same = known.remove(id).filter(|original| original.pid() == process.pid);
-            pairs.push((process, same.unwrap_or_else(|| Original::new(process, self.spec.tracking))));
+            pairs.push((
+                process,
+                same.unwrap_or_else(|| Original::new(process, self.spec.tracking)),
+            ));
         }
         pairs
     }

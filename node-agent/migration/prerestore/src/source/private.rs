@@ -1,15 +1,16 @@
 //! A process's private memory.
 //!
-//! The source keeps a checksum of each page that the copy has. Dirty tracking only says which pages are
-//! worth reading, and the checksums decide which are sent. So a fork, an exec or a reused PID needs no
-//! case of its own: all pages are read, and those that the copy has, or has inherited, stay as they are.
+//! The source keeps a checksum of each page that the copy has. Dirty tracking only says which pages
+//! are worth reading, and the checksums decide which are sent. So a fork, an exec or a reused PID
+//! needs no case of its own: all pages are read, and those that the copy has, or has inherited,
+//! stay as they are.
 
 use std::collections::BTreeMap;
 
 use dray_inspect::preflight::wait_for_aio;
 use dray_memory::dirty::{
-    DirtyTracking, Mapper, PageBatch, PageReadError, ScannedPages, WriteTracker, page_checksum, read_pages,
-    zero_page_checksum,
+    DirtyTracking, Mapper, PageBatch, PageReadError, ScannedPages, WriteTracker, page_checksum,
+    read_pages, zero_page_checksum,
 };
 use dray_process::ranges::{Ranges, Span};
 
@@ -56,19 +57,27 @@ impl Original {
 
     pub(super) fn scan(&mut self, process: &Process, resolver: &Resolver) -> Result<()> {
         let pages = self.tracker.scan(&spans(&Listing::read(process.pid, resolver)?.private()))?;
-        // The kernel may have joined new mappings to their neighbors, now that they are tracked too.
+        // The kernel may have joined new mappings to their neighbors, now that they are tracked
+        // too.
         self.record(process, &Listing::read(process.pid, resolver)?, pages)
     }
 
-    pub(super) fn scan_frozen(&mut self, process: &Process, resolver: &Resolver) -> Result<Listing> {
+    pub(super) fn scan_frozen(
+        &mut self,
+        process: &Process,
+        resolver: &Resolver,
+    ) -> Result<Listing> {
         let mut listing = Listing::read(process.pid, resolver)?.complete()?;
         if !listing.aio_rings.is_empty() {
             require(wait_for_aio(&resolver.spec.container.freezer)?.is_none(), Unsupported::Aio)?;
         }
 
         let private = listing.private();
-        let files =
-            private.iter().filter(|one| one.backing != Backing::Anonymous).map(|one| one.span).collect();
+        let files = private
+            .iter()
+            .filter(|one| one.backing != Backing::Anonymous)
+            .map(|one| one.span)
+            .collect();
 
         let pages = self.tracker.scan_frozen(&spans(&private), &files)?;
         listing.guards = pages.guards.iter().collect();
@@ -82,7 +91,8 @@ impl Original {
     }
 
     pub(super) fn unsent_bytes(&self, mirror: Option<&Mirror>) -> u64 {
-        let kept = mirror.map(|mirror| mirror.space.diff(&self.layout.vdso, &self.layout.mappings).kept);
+        let kept =
+            mirror.map(|mirror| mirror.space.diff(&self.layout.vdso, &self.layout.mappings).kept);
         self.wanted().subtract(&self.clean.intersect(&kept.unwrap_or_default())).bytes()
     }
 
@@ -196,12 +206,15 @@ impl Mirror {
     }
 }
 
-/// Joins adjacent file mappings, of which libraries have hundreds. Anonymous ones stay apart, because a
-/// span with a new part has to be read again.
+/// Joins adjacent file mappings, of which libraries have hundreds. Anonymous ones stay apart,
+/// because a span with a new part has to be read again.
 fn spans(mappings: &[&Mapping]) -> Vec<Span> {
-    let is_library = |one: &Mapping| matches!(&one.backing, Backing::File(file) if file.is_in_image);
+    let is_library =
+        |one: &Mapping| matches!(&one.backing, Backing::File(file) if file.is_in_image);
     mappings
-        .chunk_by(|one, next| one.span.end == next.span.start && is_library(one) && is_library(next))
+        .chunk_by(|one, next| {
+            one.span.end == next.span.start && is_library(one) && is_library(next)
+        })
         .map(|run| Span { start: run[0].span.start, end: run[run.len() - 1].span.end })
         .collect()
 }

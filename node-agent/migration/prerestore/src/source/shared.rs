@@ -1,5 +1,5 @@
-//! Shared memory. A scan compares the pages that may have been written with the checksums of the copy.
-//! Without a [`SharedWriteTracker`] that has seen every write, those are all pages.
+//! Shared memory. A scan compares the pages that may have been written with the checksums of the
+//! copy. Without a [`SharedWriteTracker`] that has seen every write, those are all pages.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dray_memory::dirty::{
-    FileChecksums, FilePages, MmapLog, PageReadError, SharedWriteTracker, page_checksum, read_file_pages,
-    zero_page_checksum,
+    FileChecksums, FilePages, MmapLog, PageReadError, SharedWriteTracker, page_checksum,
+    read_file_pages, zero_page_checksum,
 };
 use dray_memory::pages::FIRST_MEMFD_NUMBER;
 use dray_process::ranges::{PAGE, PAGE_BYTES, Ranges, Span};
@@ -26,7 +26,8 @@ use crate::shared_memory::SharedLayout;
 use crate::update::Update;
 use crate::{Id, Inode};
 
-/// A larger file is read without a mapping, so that sparse files can't use up the agent's address space.
+/// A larger file is read without a mapping, so that sparse files can't use up the agent's address
+/// space.
 const MAPPED_PAGES_MAX: usize = (256 << 30) / PAGE;
 
 #[derive(Default)]
@@ -85,7 +86,10 @@ impl SharedFiles {
     #[instrument(level = "debug", skip_all)]
     pub(super) fn compare_frozen(&mut self) -> io::Result<()> {
         for file in self.files.values_mut() {
-            if file.compare_written(|tracker, file| tracker.scan_frozen(file, &mut self.mmaps)).is_none() {
+            if file
+                .compare_written(|tracker, file| tracker.scan_frozen(file, &mut self.mmaps))
+                .is_none()
+            {
                 if file.tracker.is_some() {
                     tracing::info!(
                         bytes = file.present.bytes(),
@@ -161,9 +165,14 @@ impl SharedFile {
         }
     }
 
-    fn track(&self, processes: &BTreeMap<Id, Original>, mmaps: &mut MmapLog) -> Option<SharedWriteTracker> {
+    fn track(
+        &self,
+        processes: &BTreeMap<Id, Original>,
+        mmaps: &mut MmapLog,
+    ) -> Option<SharedWriteTracker> {
         let original = self.original.as_ref()?;
-        let mappers: Vec<_> = processes.values().map(|one| one.as_mapper_of(original.inode())).collect();
+        let mappers: Vec<_> =
+            processes.values().map(|one| one.as_mapper_of(original.inode())).collect();
         let file = original.open().ok()?;
         let tracker = SharedWriteTracker::start(&file, &mappers, mmaps)?;
 
@@ -171,8 +180,8 @@ impl SharedFile {
         (file.metadata().ok()?.len() == original.metadata.len()).then_some(tracker)
     }
 
-    /// Returns `None` if a write may have been missed. The tracker stays even then, because dropping it would
-    /// lengthen a freeze by an RCU grace period.
+    /// Returns `None` if a write may have been missed. The tracker stays even then, because
+    /// dropping it would lengthen a freeze by an RCU grace period.
     fn compare_written(
         &mut self,
         scan: impl FnOnce(&mut SharedWriteTracker, &File) -> Option<Ranges>,

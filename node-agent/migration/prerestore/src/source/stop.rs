@@ -1,7 +1,8 @@
 //! Stops a container where each thread is between two system calls, and reads its registers.
 //!
-//! The freezer alone would leave some in the middle of a call. So ptrace(2) stops them first, and the
-//! freezer takes over from there. Nothing is changed that would harm a thread if the tracer died.
+//! The freezer alone would leave some in the middle of a call. So ptrace(2) stops them first, and
+//! the freezer takes over from there. Nothing is changed that would harm a thread if the tracer
+//! died.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -21,7 +22,8 @@ use crate::error::{Result, Unsupported, require};
 use crate::x86_64::Registers;
 
 const POLL_INTERVAL: Duration = Duration::from_micros(30);
-/// How long threads get to leave a vDSO that will be replaced. One that spins on the clock needs several tries.
+/// How long threads get to leave a vDSO that will be replaced. One that spins on the clock needs
+/// several tries.
 const VDSO_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// How long the child of a vfork(2) gets to call exec without the help of other threads.
@@ -93,7 +95,8 @@ impl Stopper {
         Err(io::Error::new(ErrorKind::TimedOut, "a thread didn't stop in time").into())
     }
 
-    /// Lets the stopped threads run again if a child may be waiting for one, as for the other end of a FIFO.
+    /// Lets the stopped threads run again if a child may be waiting for one, as for the other end
+    /// of a FIFO.
     fn help_vfork_children(&mut self, freezer: &Freezer) -> Result<()> {
         let sharing = sharing_address_space(&freezer.pids()?).into_iter().flat_map(threads);
         let waiting: Vec<_> = sharing.filter(|tid| self.interrupted.contains(tid)).collect();
@@ -109,7 +112,8 @@ impl Stopper {
     /// Returns whether any thread was still running.
     fn interrupt_running(&mut self, freezer: &Freezer) -> Result<bool> {
         let pids = freezer.pids()?;
-        let running: Vec<_> = pids.iter().copied().filter(|pid| !self.stopped.contains_key(pid)).collect();
+        let running: Vec<_> =
+            pids.iter().copied().filter(|pid| !self.stopped.contains_key(pid)).collect();
         let sharing = sharing_address_space(&running);
 
         let mut has_found = false;
@@ -127,10 +131,12 @@ impl Stopper {
         Ok(has_found)
     }
 
-    /// A thread that a signal has stopped must not run. If any stays inside, the description refuses it.
+    /// A thread that a signal has stopped must not run. If any stays inside, the description
+    /// refuses it.
     fn must_run_on(&self, tid: i32, registers: &Registers) -> bool {
         let is_running_vdso = |thread: KernelThread| {
-            Ok(VdsoCode::of(tid)?.contains(registers.instruction_pointer()) && !thread.is_stopped()?)
+            Ok(VdsoCode::of(tid)?.contains(registers.instruction_pointer())
+                && !thread.is_stopped()?)
         };
         self.vdso_deadline.is_some_and(|deadline| Instant::now() < deadline)
             && KernelThread::get(tid).and_then(is_running_vdso).unwrap_or(false)
@@ -145,8 +151,8 @@ impl Stopper {
                 self.stopped.remove(&tid);
             }
             Some((tid, TraceEvent::Stopped(StopReason::Signal(signal)))) => {
-                let _killed =
-                    ptrace::interrupt(tid).and_then(|()| ptrace::resume(tid, ResumeMode::Continue, signal));
+                let _killed = ptrace::interrupt(tid)
+                    .and_then(|()| ptrace::resume(tid, ResumeMode::Continue, signal));
             }
             Some((tid, TraceEvent::Stopped(_))) => match Registers::read(tid) {
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}

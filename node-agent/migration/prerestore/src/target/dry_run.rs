@@ -18,8 +18,10 @@ use crate::update::Update;
 /// # Errors
 /// Fails if a target would refuse one before it has made a call for it.
 pub fn dry_run(updates: &[Update]) -> Result<()> {
-    let sandbox = RestoreSecurityContext { capabilities: 0xff, ..RestoreSecurityContext::default() };
-    let baseline = Baseline { sandbox, limits: [[1024; 2]; 16], dev: DevLinks::default(), vdso: None };
+    let sandbox =
+        RestoreSecurityContext { capabilities: 0xff, ..RestoreSecurityContext::default() };
+    let baseline =
+        Baseline { sandbox, limits: [[1024; 2]; 16], dev: DevLinks::default(), vdso: None };
     let mut model = Model::new(baseline, AddressSpace::blank(vec![Span::page(1 << 46)]));
 
     for update in updates {

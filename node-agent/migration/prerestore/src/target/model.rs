@@ -87,7 +87,12 @@ impl Model {
         Ok(())
     }
 
-    fn ensure_process(&mut self, id: Id, layout: &ProcessLayout, script: &mut Script) -> Result<()> {
+    fn ensure_process(
+        &mut self,
+        id: Id,
+        layout: &ProcessLayout,
+        script: &mut Script,
+    ) -> Result<()> {
         mappings::validate(layout.vdso.iter().copied())?;
         mappings::validate(layout.mappings.iter().map(|mapping| mapping.span))?;
 
@@ -102,7 +107,8 @@ impl Model {
             process.file_table_size = layout.file_table_size;
         }
 
-        let vdso = self.baseline.vdso.as_ref().map_or(&layout.vdso, |replacement| &replacement.spans);
+        let vdso =
+            self.baseline.vdso.as_ref().map_or(&layout.vdso, |replacement| &replacement.spans);
         let diff = process.space.diff(vdso, &layout.mappings);
         for change in &diff.changes {
             change.apply(&self.shared.fds, script)?;

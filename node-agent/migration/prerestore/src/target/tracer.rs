@@ -1,5 +1,5 @@
-//! Runs scripts in the copy's threads, which are stopped by ptrace(2) at all other times. Consecutive
-//! calls of one thread take one round trip.
+//! Runs scripts in the copy's threads, which are stopped by ptrace(2) at all other times.
+//! Consecutive calls of one thread take one round trip.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice};
@@ -24,7 +24,8 @@ use crate::{INIT, Id, mappings, paths, signals, system_v, threads};
 
 pub(super) struct Tracer {
     tids: BTreeMap<Id, i32>,
-    /// The threads that have stopped while another was awaited: new ones, or those in the background.
+    /// The threads that have stopped while another was awaited: new ones, or those in the
+    /// background.
     stopped: BTreeMap<i32, StopReason>,
 }
 
@@ -121,7 +122,8 @@ impl Tracer {
     fn perform(&mut self, thread: Id, step: &Step) -> Result<()> {
         let tid = self.tid(thread)?;
         match step {
-            Step::Call(_) | Step::Exited | Step::InBackground | Step::Barrier | Step::IfZero(_) => {}
+            Step::Call(_) | Step::Exited | Step::InBackground | Step::Barrier | Step::IfZero(_) => {
+            }
             Step::MoveToScratch { bytes } => self.move_to_scratch(thread, *bytes)?,
             Step::Spawned(id) => {
                 let child = match self.stopped.pop_first() {
@@ -152,8 +154,9 @@ impl Tracer {
         open_memory(self.tid(thread)?)?.read_exact_at(&mut address, RESULT)?;
 
         let start = u64::from_ne_bytes(address);
-        let is_whole =
-            vmas::list(self.tid(thread)?)?.iter().any(|vma| vma.start == start && vma.end - start == bytes);
+        let is_whole = vmas::list(self.tid(thread)?)?
+            .iter()
+            .any(|vma| vma.start == start && vma.end - start == bytes);
         require(is_whole, Error::Differs("the size of a mapping".to_owned()))?;
 
         let mut script = Script::default();
@@ -184,7 +187,9 @@ impl Tracer {
         };
 
         match (reason, stub_progress(tid)?) {
-            (StopReason::Signal(libc::SIGTRAP), StubProgress { calls_left: 0, result }) => Ok(result),
+            (StopReason::Signal(libc::SIGTRAP), StubProgress { calls_left: 0, result }) => {
+                Ok(result)
+            }
             // The stub has unmapped itself.
             (StopReason::Signal(libc::SIGSEGV), StubProgress { calls_left: 1, result: 0 })
                 if last.number == Sysno::munmap =>
@@ -234,8 +239,12 @@ fn next_stop() -> io::Result<(i32, StopReason)> {
 
 fn failure(thread: Id, batch: &Batch<'_>, progress: &StubProgress) -> Error {
     let left = usize::try_from(progress.calls_left).unwrap_or(0);
-    let call =
-        batch.calls.iter().nth_back(left.saturating_sub(1)).map(ToString::to_string).unwrap_or_default();
+    let call = batch
+        .calls
+        .iter()
+        .nth_back(left.saturating_sub(1))
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let cause = match i32::try_from(progress.result) {
         Ok(error @ -4095..0) => io::Error::from_raw_os_error(-error),
         _ => io::Error::other(format!("unexpected result {}", progress.result)),
@@ -244,8 +253,10 @@ fn failure(thread: Id, batch: &Batch<'_>, progress: &StubProgress) -> Error {
 }
 
 fn write_memory(tid: i32, parts: &[&[u8]], to: impl IntoIterator<Item = Span>) -> io::Result<()> {
-    let remote =
-        |span: Span| RemoteIoVec { base: length(Span { start: 0, end: span.start }), len: length(span) };
+    let remote = |span: Span| RemoteIoVec {
+        base: length(Span { start: 0, end: span.start }),
+        len: length(span),
+    };
     let local: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
     let remote: Vec<_> = to.into_iter().map(remote).collect();
 

@@ -1,7 +1,7 @@
 //! POSIX timers (timer_create(2)).
 //!
-//! A timer whose signal is pending gets its past deadline again. The target's kernel then queues the
-//! signal and counts the overruns, so it doesn't matter if the timer expires while it is read.
+//! A timer whose signal is pending gets its past deadline again. The target's kernel then queues
+//! the signal and counts the overruns, so it doesn't matter if the timer expires while it is read.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -104,7 +104,8 @@ impl Timer {
     fn create(&self, id: u32, script: &mut Script) -> Result<()> {
         require(CLOCKS.contains(&self.clock) && can_wait(self.signal), Error::Invalid("timer"))?;
 
-        let notification = if self.thread.is_some() { libc::SIGEV_THREAD_ID } else { libc::SIGEV_SIGNAL };
+        let notification =
+            if self.thread.is_some() { libc::SIGEV_THREAD_ID } else { libc::SIGEV_SIGNAL };
         let mut sigevent = self.value.to_ne_bytes().to_vec();
         sigevent.extend(
             [self.signal, notification, self.thread.unwrap_or(0).cast_signed()]
@@ -141,10 +142,12 @@ impl Expiry {
         let is_running = base.get::<u64>("running")? == timer.address_of("it.real.timer")?;
         let signal = signal_of(timer)?;
         // Since Linux 6.13, setting a timer only marks its queued signal as stale.
-        let is_stale =
-            timer.has("it_signal_seq") && timer.bytes("it_signal_seq")? != timer.bytes("it_sigqueue_seq")?;
-        let is_queued = !is_stale && signal.get::<u64>("list.next")? != signal.address_of("list")?;
-        let is_due = deadline_ns <= now_ns && (is_running || is_queued || timer.is_set("it_interval")?);
+        let is_stale = timer.has("it_signal_seq")
+            && timer.bytes("it_signal_seq")? != timer.bytes("it_sigqueue_seq")?;
+        let is_queued =
+            !is_stale && signal.get::<u64>("list.next")? != signal.address_of("list")?;
+        let is_due =
+            deadline_ns <= now_ns && (is_running || is_queued || timer.is_set("it_interval")?);
         if !is_due && !is_armed(timer, "it.real.timer")? {
             return Ok(None);
         }
@@ -161,6 +164,7 @@ impl Expiry {
 
 /// Before Linux 6.13, a timer only points to its signal.
 fn signal_of(timer: &KernelStruct) -> io::Result<KernelStruct> {
-    let address = if timer.has("sigq.list") { timer.address_of("sigq")? } else { timer.get("sigq")? };
+    let address =
+        if timer.has("sigq.list") { timer.address_of("sigq")? } else { timer.get("sigq")? };
     KernelStruct::read("sigqueue", address)
 }

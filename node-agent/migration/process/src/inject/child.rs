@@ -1,17 +1,17 @@
 //! Syscall injection sessions that complete even if the calling process is killed.
 //!
-//! During a session, only the tracer holds the tracee's saved registers and signal mask. If the agent were
-//! the tracer and were killed between two syscalls, the kernel would resume the tracee at the wrong
-//! instruction with all signals blocked. So a forked child of the agent runs the session, and finishes it
-//! even if its parent dies.
+//! During a session, only the tracer holds the tracee's saved registers and signal mask. If the
+//! agent were the tracer and were killed between two syscalls, the kernel would resume the tracee
+//! at the wrong instruction with all signals blocked. So a forked child of the agent runs the
+//! session, and finishes it even if its parent dies.
 //!
 //! ```text
 //! parent: finds the instruction ─► asks ─► waits for the reply, with a timeout
 //! child:                             └─► injects ─► restores the tracee ─► sends the descriptor
 //! ```
 //!
-//! Locks held by the parent's other threads are never released in the child. So after the fork, the child
-//! must not allocate, and writes nothing but its replies.
+//! Locks held by the parent's other threads are never released in the child. So after the fork, the
+//! child must not allocate, and writes nothing but its replies.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -20,25 +20,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
 
+use dray_linux::process::{pidfd, wait_readable};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType, recvmsg, send, sendmsg, shutdown,
-    socketpair,
+    SendAncillaryMessage, SendFlags, Shutdown, SocketFlags, SocketType, recvmsg, send, sendmsg,
+    shutdown, socketpair,
 };
 
 use super::tracee::{InjectionSession, locate_instruction};
 use super::{InjectError, run_session, trace_error};
 use crate::sys::fork::fork_with;
-use dray_linux::process::{pidfd, wait_readable};
 
-/// Timeout for the reply of the forked child that injects syscalls. It expires only if the tracee was frozen
-/// during the injection or its other threads interfere.
+/// Timeout for the reply of the forked child that injects syscalls. It expires only if the tracee
+/// was frozen during the injection or its other threads interfere.
 const CHILD_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a child takes new sessions. A fork of the agent costs more than a session, but the child keeps
-/// a copy of the agent's memory.
+/// How long a child takes new sessions. A fork of the agent costs more than a session, but the
+/// child keeps a copy of the agent's memory.
 const CHILD_LIFETIME: Duration = Duration::from_millis(500);
 
 /// Gets a descriptor from a stopped process. Must not allocate.
@@ -63,15 +63,16 @@ impl ChildInjector {
         Self { work, idle: Mutex::new(Vec::new()) }
     }
 
-    /// Returns the descriptor that a session with `pid` produces. The tracee's state is restored even if the
-    /// caller is killed.
+    /// Returns the descriptor that a session with `pid` produces. The tracee's state is restored
+    /// even if the caller is killed.
     ///
     /// # Errors
-    /// Fails if the session fails or times out. After a timeout, the child keeps running until it has restored
-    /// the tracee.
+    /// Fails if the session fails or times out. After a timeout, the child keeps running until it
+    /// has restored the tracee.
     pub fn inject(&self, pid: i32) -> Result<OwnedFd, InjectError> {
         let request = [i64::from(pid).to_ne_bytes(), locate_instruction(pid)?.to_ne_bytes()];
-        let child = self.take_child().map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
+        let child =
+            self.take_child().map_err(|cause| trace_error(pid, "fork the tracer", cause))?;
 
         send(&child.socket, request.as_flattened(), SendFlags::NOSIGNAL)
             .map_err(|errno| trace_error(pid, "reach the tracer", errno.into()))?;
@@ -125,7 +126,8 @@ impl Child {
     }
 }
 
-/// The child's loop. It ends after a failure, because only an exit detaches a tracee that has never stopped.
+/// The child's loop. It ends after a failure, because only an exit detaches a tracee that has never
+/// stopped.
 fn serve(socket: &OwnedFd, work: Work) {
     let mut request = [[0; 8]; 2];
     while rustix::io::read(socket, request.as_flattened_mut()) == Ok(size_of_val(&request)) {
@@ -182,8 +184,8 @@ fn to_errno(error: &InjectError) -> i32 {
     }
 }
 
-/// Converts the errno from the forked child that injected syscalls back into an error. Only the errors that
-/// callers distinguish map back to their own variant.
+/// Converts the errno from the forked child that injected syscalls back into an error. Only the
+/// errors that callers distinguish map back to their own variant.
 fn from_errno(pid: i32, cause: io::Error) -> InjectError {
     match cause.raw_os_error() {
         Some(libc::EBUSY) => InjectError::Busy { pid },

@@ -8,22 +8,24 @@ use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg}
 
 use super::{InjectError, InjectionSession};
 
-/// Offsets of the structures for passing a file descriptor, within a temporary page mapped in the traced
-/// process. Sizes follow the x86-64 ABI.
+/// Offsets of the structures for passing a file descriptor, within a temporary page mapped in the
+/// traced process. Sizes follow the x86-64 ABI.
 mod layout {
     pub(super) const SOCKETS: u64 = 0;
     pub(super) const MESSAGE: u64 = 64;
     pub(super) const IOVEC: u64 = 128;
     pub(super) const DATA: u64 = 192;
     pub(super) const CONTROL: u64 = 256;
-    /// Length of the control message: a 16-byte header and one descriptor, padded to a multiple of 8 bytes.
+    /// Length of the control message: a 16-byte header and one descriptor, padded to a multiple of
+    /// 8 bytes.
     pub(super) const CONTROL_BYTES: u64 = 24;
     /// Offset of the passed file descriptor, which follows the `SCM_RIGHTS` control message header.
     pub(super) const DESCRIPTOR: u64 = CONTROL + 16;
 }
 
 impl InjectionSession {
-    /// Installs a close-on-exec duplicate of `fd` in the tracee and returns its descriptor number there.
+    /// Installs a close-on-exec duplicate of `fd` in the tracee and returns its descriptor number
+    /// there.
     ///
     /// # Errors
     /// Fails if the tracee cannot open three more descriptors or map another page.
@@ -52,22 +54,27 @@ impl InjectionSession {
         let mut control = SendAncillaryBuffer::new(&mut space);
         let descriptors = [fd];
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
-        let sent = sendmsg(socket.as_fd(), &[IoSlice::new(b"d")], &mut control, SendFlags::NOSIGNAL);
+        let sent =
+            sendmsg(socket.as_fd(), &[IoSlice::new(b"d")], &mut control, SendFlags::NOSIGNAL);
         self.context("send a descriptor", sent.map(drop).map_err(Into::into))
     }
 
     fn receive_from(&mut self, socket: i32, page: u64) -> Result<i32, InjectError> {
-        // Write a `struct iovec`, then a `struct msghdr`: name, namelen, iov, iovlen, control, controllen,
-        // flags.
+        // Write a `struct iovec`, then a `struct msghdr`: name, namelen, iov, iovlen, control,
+        // controllen, flags.
         self.write_words(page + layout::IOVEC, &[page + layout::DATA, 1])?;
-        let message = [0, 0, page + layout::IOVEC, 1, page + layout::CONTROL, layout::CONTROL_BYTES, 0];
+        let message =
+            [0, 0, page + layout::IOVEC, 1, page + layout::CONTROL, layout::CONTROL_BYTES, 0];
         self.write_words(page + layout::MESSAGE, &message)?;
         self.write_words(page + layout::DESCRIPTOR, &[!0])?;
         let flags = to_register(libc::MSG_CMSG_CLOEXEC | libc::MSG_DONTWAIT);
-        self.syscall(libc::SYS_recvmsg, [to_register(socket), page + layout::MESSAGE, flags, 0, 0, 0])?;
+        self.syscall(
+            libc::SYS_recvmsg,
+            [to_register(socket), page + layout::MESSAGE, flags, 0, 0, 0],
+        )?;
         match self.read_i32(page + layout::DESCRIPTOR)? {
-            // The message arrived without the descriptor, probably because the tracee is at its descriptor
-            // limit.
+            // The message arrived without the descriptor, probably because the tracee is at its
+            // descriptor limit.
             ..0 => self.context("install a descriptor", Err(rustix::io::Errno::MFILE.into())),
             number => Ok(number),
         }

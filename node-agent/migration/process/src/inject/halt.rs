@@ -6,21 +6,25 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
+use dray_linux::process::pidfd;
+
 use super::wait::{Tracee, is_alive};
 use super::{InjectError, RESTORED_STOP_TIMEOUT, on_tracer_thread};
 use crate::freezer::{FREEZE_TIMEOUT, Freezer, FreezerError};
 use crate::sys::ptrace;
-use dray_linux::process::pidfd;
 
-/// Total timeout for stopping all threads of a process. Threads that have already stopped stay paused while
-/// waiting.
+/// Total timeout for stopping all threads of a process. Threads that have already stopped stay
+/// paused while waiting.
 const STOP_ALL_THREADS_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Stops every thread of `pid`, runs `work`, and resumes the threads.
 ///
 /// # Errors
 /// Fails without calling `work` if a thread in uninterruptible sleep does not stop in time.
-pub fn with_threads_stopped<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) -> Result<T, InjectError> {
+pub fn with_threads_stopped<T: Send>(
+    pid: i32,
+    work: impl FnOnce() -> T + Send,
+) -> Result<T, InjectError> {
     // When the tracer thread exits, the kernel detaches from all tracees.
     on_tracer_thread("halt", || {
         stop_all(pid, &pidfd(pid).map_err(|cause| InjectError::Seize { pid, cause })?)?;
@@ -29,8 +33,8 @@ pub fn with_threads_stopped<T: Send>(pid: i32, work: impl FnOnce() -> T + Send) 
 }
 
 /// Keeps a frozen container stopped with ptrace instead, so that `work` can inject syscalls with
-/// [`super::InjectionSession::while_stopped`]. None of the container's own code runs, and it is frozen
-/// again afterwards.
+/// [`super::InjectionSession::while_stopped`]. None of the container's own code runs, and it is
+/// frozen again afterwards.
 ///
 /// # Errors
 /// Fails if a thread can't be stopped, if `work` fails, or if the freezer does.
@@ -80,7 +84,8 @@ fn stop_all(pid: i32, process: &OwnedFd) -> Result<(), InjectError> {
     let mut stopped = BTreeSet::new();
     loop {
         let threads = threads(pid).map_err(|cause| InjectError::Seize { pid, cause })?;
-        let running: Vec<i32> = threads.into_iter().filter(|thread| stopped.insert(*thread)).collect();
+        let running: Vec<i32> =
+            threads.into_iter().filter(|thread| stopped.insert(*thread)).collect();
         if running.is_empty() {
             return Ok(());
         }

@@ -20,8 +20,8 @@ enum CodeRange {
     Own(Range<u64>),
 }
 
-/// Returns the address of a `syscall` instruction in the process. Searches the vDSO first, then the other
-/// executable mappings.
+/// Returns the address of a `syscall` instruction in the process. Searches the vDSO first, then the
+/// other executable mappings.
 pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectError> {
     let failed = |cause| trace_error(pid, "read the memory mappings", cause);
     let maps = BufReader::new(File::open(format!("/proc/{pid}/maps")).map_err(failed)?);
@@ -45,11 +45,12 @@ pub(super) fn find_instruction(pid: i32, memory: &File) -> Result<u64, InjectErr
     own.iter().find_map(|range| search(memory, range)).ok_or(InjectError::NoInstruction { pid })
 }
 
-/// Parses a line of `/proc/PID/maps` and returns its range if it is executable (proc_pid_maps(5)). Kernel
-/// mappings have bracketed names. A file name starts with a slash but can end in anything.
+/// Parses a line of `/proc/PID/maps` and returns its range if it is executable (proc_pid_maps(5)).
+/// Kernel mappings have bracketed names. A file name starts with a slash but can end in anything.
 fn parse_code_range(line: &[u8]) -> Option<CodeRange> {
     let line = String::from_utf8_lossy(line);
-    let MapsLine { span, name, .. } = MapsLine::parse(&line).filter(|line| line.permissions.contains('x'))?;
+    let MapsLine { span, name, .. } =
+        MapsLine::parse(&line).filter(|line| line.permissions.contains('x'))?;
     match name {
         "[vdso]" => Some(CodeRange::Vdso(span.start..span.end)),
         _ if name.starts_with('[') => None,

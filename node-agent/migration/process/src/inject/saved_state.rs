@@ -21,9 +21,10 @@ pub(super) struct SavedThreadState {
 
 impl SavedThreadState {
     pub(super) fn read(pid: i32, memory: &File) -> Result<Self, InjectError> {
-        let registers = ptrace::registers(pid).map_err(|cause| trace_error(pid, "read registers", cause))?;
-        let mask =
-            ptrace::signal_mask(pid).map_err(|cause| trace_error(pid, "read the signal mask", cause))?;
+        let registers =
+            ptrace::registers(pid).map_err(|cause| trace_error(pid, "read registers", cause))?;
+        let mask = ptrace::signal_mask(pid)
+            .map_err(|cause| trace_error(pid, "read the signal mask", cause))?;
         // Kernels before 5.13 do not report the rseq address. Like CRIU, skip rseq handling there.
         let rseq = ptrace::rseq(pid).unwrap_or(None).map(|at| at + RSEQ_CS_OFFSET);
         let critical = rseq.and_then(|at| Some((at, read_array(memory, at).ok()?)));

@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use dray_linux::process::{duplicate_fd, open_memory, pidfd};
 use rustix::fs::OFlags;
 
 use super::instruction::{SYSCALL, find_instruction};
@@ -13,7 +14,6 @@ use super::saved_state::{SavedThreadState, read_array};
 use super::wait::{Tracee, open_proc_file, signal_to_deliver};
 use super::{INJECTED_SYSCALL_TIMEOUT, InjectError, trace_error};
 use crate::sys::ptrace::{self, Registers, ResumeMode, StopReason};
-use dray_linux::process::{duplicate_fd, open_memory, pidfd};
 
 /// Code segment selector of 64-bit user code.
 const USER_CS_64: u64 = 0x33;
@@ -37,13 +37,14 @@ enum SessionState {
     Seized,
     /// The tracee's state is saved, and it is at a ptrace stop where its registers can be restored.
     Prepared(SavedThreadState),
-    /// The tracee has executed injected syscalls and must return to an interrupt stop before its registers
-    /// are restored.
+    /// The tracee has executed injected syscalls and must return to an interrupt stop before its
+    /// registers are restored.
     Injected(SavedThreadState),
 }
 
 impl InjectionSession {
-    /// Opens the process's pidfd and memory and finds a `syscall` instruction, without attaching to it.
+    /// Opens the process's pidfd and memory and finds a `syscall` instruction, without attaching to
+    /// it.
     pub fn open(pid: i32) -> Result<Self, InjectError> {
         Self::open_at(pid, locate_instruction(pid)?)
     }
@@ -56,8 +57,8 @@ impl InjectionSession {
         Ok(Self { pid, process, memory, instruction, state: SessionState::Detached })
     }
 
-    /// Attaches to the process with ptrace and stops it without modifying it. `release` runs after the
-    /// interrupt, to unblock a process that is waiting in a way that keeps it from stopping.
+    /// Attaches to the process with ptrace and stops it without modifying it. `release` runs after
+    /// the interrupt, to unblock a process that is waiting in a way that keeps it from stopping.
     pub fn stop(
         &mut self,
         timeout: Duration,
@@ -70,12 +71,13 @@ impl InjectionSession {
         self.state = SessionState::Seized;
 
         // If the process has called exec since, the old file shows memory that it no longer has.
-        self.memory = self.context("open memory", open_proc_file(self.pid, "mem", OFlags::RDWR))?.into();
+        self.memory =
+            self.context("open memory", open_proc_file(self.pid, "mem", OFlags::RDWR))?.into();
         Ok(())
     }
 
-    /// Injects syscalls into a process that this thread already traces and that is at a syscall-exit stop.
-    /// The process stays attached and stopped.
+    /// Injects syscalls into a process that this thread already traces and that is at a
+    /// syscall-exit stop. The process stays attached and stopped.
     pub fn at_syscall_exit<T>(
         pid: i32,
         work: impl FnOnce(&mut Self) -> Result<T, InjectError>,
@@ -92,8 +94,8 @@ impl InjectionSession {
         done
     }
 
-    /// Prepares the stopped tracee for injection: saves its state, suspends its seccomp filters and blocks
-    /// signals.
+    /// Prepares the stopped tracee for injection: saves its state, suspends its seccomp filters and
+    /// blocks signals.
     pub fn prepare(&mut self) -> Result<(), InjectError> {
         let saved = SavedThreadState::read(self.pid, &self.memory)?;
         if saved.registers.cs != USER_CS_64 {
@@ -102,7 +104,8 @@ impl InjectionSession {
         if read_array(&self.memory, self.instruction).ok() != Some(SYSCALL) {
             return Err(InjectError::NoInstruction { pid: self.pid });
         }
-        // Suspend seccomp only now. The filters had to stay in force while the process was still running.
+        // Suspend seccomp only now. The filters had to stay in force while the process was still
+        // running.
         self.context("suspend seccomp filters", ptrace::suspend_filters(self.pid))?;
         // From here on, only SIGKILL and SIGSTOP are delivered.
         self.context("block signals", ptrace::set_signal_mask(self.pid, !0))?;
@@ -119,8 +122,8 @@ impl InjectionSession {
     /// Injects a non-blocking syscall into the tracee and returns its result.
     ///
     /// # Errors
-    /// Returns [`InjectError::Syscall`] if the syscall fails, and other variants if the tracee cannot be
-    /// controlled.
+    /// Returns [`InjectError::Syscall`] if the syscall fails, and other variants if the tracee
+    /// cannot be controlled.
     pub fn syscall(&mut self, number: i64, arguments: [u64; 6]) -> Result<u64, InjectError> {
         let (SessionState::Prepared(saved) | SessionState::Injected(saved)) = self.state else {
             return Err(trace_error(self.pid, "run a syscall", io::ErrorKind::NotConnected.into()));
@@ -179,7 +182,8 @@ impl InjectionSession {
         self.context("read memory", self.memory.read_exact_at(into, address))
     }
 
-    /// Writes to the tracee's memory regardless of page protection. Fails if the range is not mapped.
+    /// Writes to the tracee's memory regardless of page protection. Fails if the range is not
+    /// mapped.
     pub fn write(&self, address: u64, bytes: &[u8]) -> Result<(), InjectError> {
         self.context("write memory", self.memory.write_all_at(bytes, address))
     }
@@ -189,8 +193,8 @@ impl InjectionSession {
         self.restore_and_detach()
     }
 
-    /// Injects syscalls into a process that this thread has seized and interrupted. The process stays
-    /// attached and stopped.
+    /// Injects syscalls into a process that this thread has seized and interrupted. The process
+    /// stays attached and stopped.
     pub fn while_stopped<E: From<InjectError>>(
         pid: i32,
         work: impl FnOnce(&mut Self) -> Result<(), E>,
@@ -216,8 +220,8 @@ impl InjectionSession {
             SessionState::Detached | SessionState::Seized => Ok(()),
             SessionState::Prepared(saved) => self.restore_signal_mask(&saved),
             SessionState::Injected(saved) => {
-                // Bring the tracee to an interrupt stop like the initial one, where the kernel decides
-                // whether to restart its original syscall.
+                // Bring the tracee to an interrupt stop like the initial one, where the kernel
+                // decides whether to restart its original syscall.
                 self.context("interrupt the thread", ptrace::interrupt(self.pid))?;
                 self.run_to(ResumeMode::Continue, StopReason::Trap)?;
                 self.restore_registers(&saved)?;
@@ -226,8 +230,8 @@ impl InjectionSession {
         }
     }
 
-    /// Runs the tracee until it enters the injected syscall. In a frozen v2 cgroup, the tracee stops for
-    /// ptrace but makes no progress; its registers are then restored and this fails.
+    /// Runs the tracee until it enters the injected syscall. In a frozen v2 cgroup, the tracee
+    /// stops for ptrace but makes no progress; its registers are then restored and this fails.
     fn run_to_syscall_entry(&mut self, saved: SavedThreadState) -> Result<(), InjectError> {
         let tracee = self.tracee();
         let deadline = Instant::now() + INJECTED_SYSCALL_TIMEOUT;
@@ -250,8 +254,9 @@ impl InjectionSession {
         Err(InjectError::Busy { pid: self.pid })
     }
 
-    /// Returns whether the tracee entered the intended syscall; its other threads may have changed its code.
-    /// Any other syscall is canceled here, because the tracee's seccomp filters are suspended.
+    /// Returns whether the tracee entered the intended syscall; its other threads may have changed
+    /// its code. Any other syscall is canceled here, because the tracee's seccomp filters are
+    /// suspended.
     fn verify_syscall_entry(&self, wanted: &Registers) -> Result<bool, InjectError> {
         let found = self.context("read registers", ptrace::registers(self.pid))?;
         let arguments = |of: &Registers| [of.rdi, of.rsi, of.rdx, of.r10, of.r8, of.r9];
@@ -283,8 +288,8 @@ impl InjectionSession {
         }
     }
 
-    /// Restores the saved registers and rseq pointer. The tracee must be at the same kind of ptrace stop as
-    /// when they were saved.
+    /// Restores the saved registers and rseq pointer. The tracee must be at the same kind of ptrace
+    /// stop as when they were saved.
     fn restore_registers(&self, saved: &SavedThreadState) -> Result<(), InjectError> {
         self.set_registers(&saved.registers)?;
         saved.rseq_cs.map_or(Ok(()), |(address, pointer)| self.write(address, &pointer))
@@ -298,8 +303,8 @@ impl InjectionSession {
         self.context("set registers", ptrace::set_registers(self.pid, registers))
     }
 
-    /// Runs the tracee until it reaches the stop `wanted`. There is no timeout, because detaching earlier is
-    /// not possible.
+    /// Runs the tracee until it reaches the stop `wanted`. There is no timeout, because detaching
+    /// earlier is not possible.
     fn run_to(&self, how: ResumeMode, wanted: StopReason) -> Result<(), InjectError> {
         let tracee = self.tracee();
         let mut signal = 0;
@@ -322,21 +327,25 @@ impl InjectionSession {
         Tracee { pid: self.pid, process: &self.process }
     }
 
-    pub fn context<T>(&self, operation: &'static str, done: io::Result<T>) -> Result<T, InjectError> {
+    pub fn context<T>(
+        &self,
+        operation: &'static str,
+        done: io::Result<T>,
+    ) -> Result<T, InjectError> {
         done.map_err(|cause| trace_error(self.pid, operation, cause))
     }
 }
 
 impl Drop for InjectionSession {
     fn drop(&mut self) {
-        // Has an effect only if the session's callback panicked. If it fails, the tracer thread's exit
-        // detaches the tracee.
+        // Has an effect only if the session's callback panicked. If it fails, the tracer thread's
+        // exit detaches the tracee.
         let _ended = self.restore_and_detach();
     }
 }
 
-/// Searches for a `syscall` instruction while the process is still running, to shorten its pause. It is
-/// verified again once the process has stopped.
+/// Searches for a `syscall` instruction while the process is still running, to shorten its pause.
+/// It is verified again once the process has stopped.
 pub(super) fn locate_instruction(pid: i32) -> Result<u64, InjectError> {
     let memory = open_memory(pid).map_err(|cause| InjectError::Seize { pid, cause })?;
     find_instruction(pid, &memory)

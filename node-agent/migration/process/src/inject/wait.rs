@@ -14,8 +14,8 @@ use super::{InjectError, trace_error};
 use crate::interrupted::{REPEAT, is_repeatable_epoll};
 use crate::sys::ptrace::{self, ResumeMode, StopReason};
 
-/// Number of polls for a ptrace stop that only yield the CPU, before polling falls back to sleeping. A stop
-/// takes about 20 microseconds.
+/// Number of polls for a ptrace stop that only yield the CPU, before polling falls back to
+/// sleeping. A stop takes about 20 microseconds.
 const YIELDING_POLLS: u32 = 50;
 
 /// Sleep interval between polls for a ptrace stop.
@@ -28,8 +28,8 @@ pub(super) struct Tracee<'a> {
 }
 
 impl Tracee<'_> {
-    /// Waits until the thread stops for `PTRACE_INTERRUPT`. A signal that was already in flight is delivered
-    /// first.
+    /// Waits until the thread stops for `PTRACE_INTERRUPT`. A signal that was already in flight is
+    /// delivered first.
     pub(super) fn await_first_stop(&self, deadline: Instant) -> Result<(), InjectError> {
         loop {
             match self.await_stop(Some(deadline))? {
@@ -74,9 +74,9 @@ impl Tracee<'_> {
         Err(InjectError::Busy { pid: self.pid })
     }
 
-    /// Sleeps for one poll interval. Fails if the traced thread or its process has exited. That needs an
-    /// explicit check: an exited main thread stays a zombie while other threads live, so waiting for it would
-    /// not fail.
+    /// Sleeps for one poll interval. Fails if the traced thread or its process has exited. That
+    /// needs an explicit check: an exited main thread stays a zombie while other threads live, so
+    /// waiting for it would not fail.
     fn pause(&self) -> Result<(), InjectError> {
         if !is_alive(self.pid) {
             return Err(InjectError::Exited { pid: self.pid });
@@ -95,8 +95,8 @@ pub(super) fn is_alive(thread: i32) -> bool {
     !matches!(state(thread), None | Some(b'Z' | b'X'))
 }
 
-/// Reads the thread's state (proc_pid_stat(5)). The preceding `comm` field may contain anything, but only
-/// numbers follow the state.
+/// Reads the thread's state (proc_pid_stat(5)). The preceding `comm` field may contain anything,
+/// but only numbers follow the state.
 fn state(thread: i32) -> Option<u8> {
     let mut stat = [0; 128];
     let file = open_proc_file(thread, "stat", OFlags::RDONLY).ok()?;

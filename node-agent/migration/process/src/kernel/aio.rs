@@ -75,7 +75,8 @@ impl KernelThread {
 /// Each request holds a reference until its completion event is in the ring.
 fn has_requests(context: Address) -> io::Result<bool> {
     let references = context.member("kioctx", "reqs")?;
-    let shared = references.follow("percpu_ref", "data")?.member("percpu_ref_data", "count")?.read_u64()?;
+    let shared =
+        references.follow("percpu_ref", "data")?.member("percpu_ref_data", "count")?.read_u64()?;
     let per_cpu = references.follow("percpu_ref", "percpu_count_ptr")?.sum_per_cpu()?;
 
     Ok(shared.wrapping_add(per_cpu) != IDLE_REFERENCES)

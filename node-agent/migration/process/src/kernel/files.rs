@@ -84,7 +84,10 @@ impl KernelThread {
     /// Returns the `struct file` of an open descriptor.
     fn file(self, fd: i32) -> io::Result<Address> {
         let table = self.task.follow("task_struct", "files")?.follow("files_struct", "fdt")?;
-        table.follow("fdtable", "fd")?.plus(u64::from(fd.cast_unsigned()) * POINTER_BYTES).read_pointer()
+        table
+            .follow("fdtable", "fd")?
+            .plus(u64::from(fd.cast_unsigned()) * POINTER_BYTES)
+            .read_pointer()
     }
 }
 

@@ -4,18 +4,20 @@ use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::OnceLock;
 
-use crate::vmas::btf::BtfTypes;
 use dray_linux::bpf::code::{ADD, AND, CALL, EXIT, IF_EQUAL, LOAD, MAP, MOVE, SET, STORE};
 use dray_linux::bpf::{self, IteratorScope, Kind, Map, insn};
 
+use crate::vmas::btf::BtfTypes;
+
 pub(super) const POINTER_BYTES: u64 = 8;
 
-/// One read. It has a length and an address on the way in, and an error and the bytes on the way out.
+/// One read. It has a length and an address on the way in, and an error and the bytes on the way
+/// out.
 type Block = [u64; 32];
 const BLOCK_DATA_BYTES: usize = size_of::<Block>() - size_of::<u64>();
 
-/// How many blocks each program reads. The kernel copies all of them in and out, so short reads have
-/// programs of their own. The last one's blocks fill a page.
+/// How many blocks each program reads. The kernel copies all of them in and out, so short reads
+/// have programs of their own. The last one's blocks fill a page.
 const BLOCK_COUNTS: [usize; 4] = [1, 4, 10, BLOCKS_MAX];
 const BLOCKS_MAX: usize = 16;
 
@@ -159,7 +161,9 @@ pub(super) fn cached<T>(cell: &OnceLock<T>, compute: fn() -> io::Result<T>) -> i
 
 pub(super) fn offset(structure: &str, member: &str) -> io::Result<i16> {
     let offset = BtfTypes::of_kernel().and_then(|types| types.offset(structure, member));
-    offset.ok_or_else(|| io::Error::other(format!("unsupported kernel: its BTF lacks {structure}.{member}")))
+    offset.ok_or_else(|| {
+        io::Error::other(format!("unsupported kernel: its BTF lacks {structure}.{member}"))
+    })
 }
 
 /// Returns what each CPU adds to a per-CPU pointer. Few kernels list `__per_cpu_offset` among their
@@ -205,7 +209,10 @@ fn read_program(blocks: usize) -> Vec<u64> {
             insn(STORE, 6, 0, block, 0),
         ]);
         for (from, to) in words().zip(words().skip(1)) {
-            program.extend([insn(LOAD, 1, STACK, from - BLOCK_BYTES, 0), insn(STORE, 6, 1, block + to, 0)]);
+            program.extend([
+                insn(LOAD, 1, STACK, from - BLOCK_BYTES, 0),
+                insn(STORE, 6, 1, block + to, 0),
+            ]);
         }
     }
 

@@ -78,7 +78,8 @@ impl KernelStruct {
         Self::read(name, self.get(path)?)
     }
 
-    /// Reads the entries of a `list_head` or an `hlist_head`: structs `name` that are linked by `link`.
+    /// Reads the entries of a `list_head` or an `hlist_head`: structs `name` that are linked by
+    /// `link`.
     pub fn list(&self, head: &str, name: &str, link: &str) -> io::Result<Vec<Self>> {
         /// Ends the walk of a list that changes meanwhile.
         const ENTRIES_MAX: usize = 1 << 15;
@@ -119,7 +120,10 @@ fn member(layout: &Layout, path: &str) -> io::Result<Member> {
 }
 
 fn lacks(name: &str, path: &str) -> io::Error {
-    io::Error::new(ErrorKind::Unsupported, format!("unsupported kernel: its BTF lacks {name}.{path}"))
+    io::Error::new(
+        ErrorKind::Unsupported,
+        format!("unsupported kernel: its BTF lacks {name}.{path}"),
+    )
 }
 
 #[cfg(test)]
@@ -143,9 +147,15 @@ mod tests {
     #[test]
     fn reads_of_every_length_agree() {
         let task = KernelThread::get(nix::unistd::gettid().as_raw()).unwrap().read().unwrap();
-        let constants: u64 =
-            task.follow("mm", "mm_struct").unwrap().follow("exe_file", "file").unwrap().get("f_op").unwrap();
-        let bytewise: Vec<u8> = (0..5000).flat_map(|at| read_kernel(constants + at, 1).unwrap()).collect();
+        let constants: u64 = task
+            .follow("mm", "mm_struct")
+            .unwrap()
+            .follow("exe_file", "file")
+            .unwrap()
+            .get("f_op")
+            .unwrap();
+        let bytewise: Vec<u8> =
+            (0..5000).flat_map(|at| read_kernel(constants + at, 1).unwrap()).collect();
 
         for length in 0..bytewise.len() {
             assert_eq!(read_kernel(constants, length).unwrap(), bytewise[..length]);

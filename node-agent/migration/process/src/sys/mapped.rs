@@ -1,7 +1,8 @@
-//! Reads a file through a mapping, which is several times faster than read(2), although somebody else may truncate it.
+//! Reads a file through a mapping, which is several times faster than read(2), although somebody
+//! else may truncate it.
 //!
-//! A page beyond the end of a file raises `SIGBUS`. The handler replaces the range that its thread is reading with
-//! zeros, and the read fails afterwards.
+//! A page beyond the end of a file raises `SIGBUS`. The handler replaces the range that its thread
+//! is reading with zeros, and the read fails afterwards.
 
 use std::cell::Cell;
 use std::io;
@@ -32,9 +33,13 @@ pub struct MappedFile {
 
 impl MappedFile {
     pub fn new(file: BorrowedFd<'_>, pages: usize) -> io::Result<Self> {
-        let action =
-            SigAction::new(SigHandler::SigAction(on_bus_error), SaFlags::SA_ONSTACK, SigSet::empty());
-        // SAFETY: the handler makes only system calls, and touches a thread-local that needs no initialization.
+        let action = SigAction::new(
+            SigHandler::SigAction(on_bus_error),
+            SaFlags::SA_ONSTACK,
+            SigSet::empty(),
+        );
+        // SAFETY: the handler makes only system calls, and touches a thread-local that needs no
+        // initialization.
         (*PREVIOUS_ACTION.get_or_init(|| unsafe { sigaction(Signal::SIGBUS, &action) }))?;
         Self::map(file, 0, pages, PROT_READ)
     }
@@ -43,7 +48,14 @@ impl MappedFile {
         let length = pages * PAGE;
         // SAFETY: the kernel chooses an unused address.
         let start = unsafe {
-            libc::mmap(null_mut(), length, protection, MAP_SHARED, file.as_raw_fd(), offset.cast_signed())
+            libc::mmap(
+                null_mut(),
+                length,
+                protection,
+                MAP_SHARED,
+                file.as_raw_fd(),
+                offset.cast_signed(),
+            )
         };
         if start == MAP_FAILED {
             return Err(io::Error::last_os_error());
@@ -68,12 +80,17 @@ impl MappedFile {
         let range = (self.address + pages.start * PAGE, self.address + pages.end * PAGE);
         READING.set(range);
         compiler_fence(Ordering::SeqCst);
-        // SAFETY: the range is mapped and readable until `self` is dropped, and the handler keeps it so. Other processes
-        // may write to it, but every value is a valid `u8`.
-        let result =
-            read(unsafe { std::slice::from_raw_parts(with_exposed_provenance(range.0), range.1 - range.0) });
+        // SAFETY: the range is mapped and readable until `self` is dropped, and the handler keeps
+        // it so. Other processes may write to it, but every value is a valid `u8`.
+        let result = read(unsafe {
+            std::slice::from_raw_parts(with_exposed_provenance(range.0), range.1 - range.0)
+        });
         compiler_fence(Ordering::SeqCst);
-        if READING.replace((0, 0)) == range { Ok(result) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+        if READING.replace((0, 0)) == range {
+            Ok(result)
+        } else {
+            Err(io::ErrorKind::UnexpectedEof.into())
+        }
     }
 }
 
@@ -85,7 +102,12 @@ impl Drop for MappedFile {
 }
 
 /// Writes to a file of huge pages, which has no write(2). The pages should be allocated.
-pub fn write_huge_pages(file: BorrowedFd<'_>, page_bytes: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
+pub fn write_huge_pages(
+    file: BorrowedFd<'_>,
+    page_bytes: u64,
+    offset: u64,
+    bytes: &[u8],
+) -> io::Result<()> {
     let start = offset - offset % page_bytes;
     let end = (offset + bytes.len() as u64).next_multiple_of(page_bytes);
     let [skipped, length] =
@@ -99,7 +121,8 @@ pub fn write_huge_pages(file: BorrowedFd<'_>, page_bytes: u64, offset: u64, byte
 
 extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c_void) {
     let (start, end) = READING.replace((0, 0));
-    // SAFETY: the kernel passes a valid `info`. The replaced range belongs to a `MappedFile` that this thread borrows.
+    // SAFETY: the kernel passes a valid `info`. The replaced range belongs to a `MappedFile` that
+    // this thread borrows.
     let is_handled = unsafe {
         let flags = MAP_FIXED | MAP_PRIVATE | MAP_ANONYMOUS;
         (start..end).contains(&(*info).si_addr().addr())
@@ -107,7 +130,8 @@ extern "C" fn on_bus_error(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut l
                 != MAP_FAILED
     };
     if let (false, Some(Ok(previous))) = (is_handled, PREVIOUS_ACTION.get()) {
-        // SAFETY: that action was installed before. The faulting instruction runs again, and triggers it.
+        // SAFETY: that action was installed before. The faulting instruction runs again, and
+        // triggers it.
         let _restored = unsafe { sigaction(Signal::SIGBUS, previous) };
     }
 }
@@ -135,7 +159,9 @@ mod tests {
         file.write_all(&[1; 3 * PAGE]).unwrap();
         let mapped = MappedFile::new(file.as_fd(), 3).unwrap();
         let sum = |pages| {
-            mapped.read(pages, |bytes| bytes.iter().map(|byte| usize::from(*byte)).sum::<usize>()).ok()
+            mapped
+                .read(pages, |bytes| bytes.iter().map(|byte| usize::from(*byte)).sum::<usize>())
+                .ok()
         };
         assert_eq!(sum(0..3), Some(3 * PAGE));
         file.set_len(PAGE as u64).unwrap();

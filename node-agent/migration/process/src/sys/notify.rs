@@ -1,8 +1,9 @@
 //! Handles another process's system calls through seccomp user notifications (seccomp_unotify(2)).
 
-use nix::errno::Errno;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
+
+use nix::errno::Errno;
 
 const RECEIVE: libc::c_ulong = 0xc050_2100;
 const SEND: libc::c_ulong = 0xc018_2101;
@@ -33,8 +34,8 @@ pub enum SyscallReply {
     AlreadySent,
 }
 
-/// Makes the seccomp supervisor and the intercepted process wake each other on the same CPU, which is faster
-/// than a cross-CPU wakeup (Linux 6.6).
+/// Makes the seccomp supervisor and the intercepted process wake each other on the same CPU, which
+/// is faster than a cross-CPU wakeup (Linux 6.6).
 pub fn enable_sync_wake_up(listener: BorrowedFd<'_>) {
     // SAFETY: the ioctl takes an integer. Older kernels reject it without side effects.
     let _known = unsafe { libc::ioctl(listener.as_raw_fd(), SET_FLAGS, SYNC_WAKE_UP) };
@@ -42,7 +43,8 @@ pub fn enable_sync_wake_up(listener: BorrowedFd<'_>) {
 
 /// Receives the next intercepted system call.
 pub fn receive(listener: BorrowedFd<'_>) -> io::Result<InterceptedSyscall> {
-    // SAFETY: the struct contains only integers, so all zeros is valid. The kernel requires it to be zeroed.
+    // SAFETY: the struct contains only integers, so all zeros is valid. The kernel requires it to
+    // be zeroed.
     let mut found: libc::seccomp_notif = unsafe { std::mem::zeroed() };
     // SAFETY: `found` is what this request writes to, and outlives the call.
     Errno::result(unsafe { libc::ioctl(listener.as_raw_fd(), RECEIVE, &raw mut found) })?;
@@ -50,15 +52,19 @@ pub fn receive(listener: BorrowedFd<'_>) -> io::Result<InterceptedSyscall> {
     Ok(InterceptedSyscall { id, pid: pid.cast_signed(), number: data.nr, arguments: data.args })
 }
 
-/// Returns whether the system call that seccomp intercepted is still waiting for a response. If it isn't,
-/// anything read about its process may be stale.
+/// Returns whether the system call that seccomp intercepted is still waiting for a response. If it
+/// isn't, anything read about its process may be stale.
 pub fn is_waiting(listener: BorrowedFd<'_>, call: &InterceptedSyscall) -> bool {
     // SAFETY: the request reads one 64-bit number, which outlives the call.
     unsafe { libc::ioctl(listener.as_raw_fd(), IS_VALID, &raw const call.id) == 0 }
 }
 
 /// Sends the response to an intercepted system call.
-pub fn reply(listener: BorrowedFd<'_>, call: &InterceptedSyscall, reply: SyscallReply) -> io::Result<()> {
+pub fn reply(
+    listener: BorrowedFd<'_>,
+    call: &InterceptedSyscall,
+    reply: SyscallReply,
+) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 1")]
     const FLAG_CONTINUE: u32 = libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32;
     let (val, flags) = match reply {
@@ -72,8 +78,8 @@ pub fn reply(listener: BorrowedFd<'_>, call: &InterceptedSyscall, reply: Syscall
     if done != 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Installs a duplicate of `fd` in the intercepted process and completes the system call with the new
-/// descriptor number.
+/// Installs a duplicate of `fd` in the intercepted process and completes the system call with the
+/// new descriptor number.
 pub fn reply_with_fd(
     listener: BorrowedFd<'_>,
     call: &InterceptedSyscall,
@@ -81,9 +87,12 @@ pub fn reply_with_fd(
 ) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "the flag is 2")]
     const FLAG_SEND: u32 = libc::SECCOMP_ADDFD_FLAG_SEND as u32;
-    // struct seccomp_notif_addfd: notification ID, flags, source fd, new fd (any), new fd flags (none).
-    let words = [call.id, u64::from(FLAG_SEND) | u64::from(fd.as_raw_fd().cast_unsigned()) << 32, 0];
-    // SAFETY: `words` is the structure that this request reads, on a little-endian machine, and outlives the call.
+    // struct seccomp_notif_addfd: notification ID, flags, source fd, new fd (any), new fd flags
+    // (none).
+    let words =
+        [call.id, u64::from(FLAG_SEND) | u64::from(fd.as_raw_fd().cast_unsigned()) << 32, 0];
+    // SAFETY: `words` is the structure that this request reads, on a little-endian machine, and
+    // outlives the call.
     let done = unsafe { libc::ioctl(listener.as_raw_fd(), ADD_DESCRIPTOR, words.as_ptr()) };
     if done < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -1,5 +1,5 @@
-//! Scans `/proc/PID/pagemap` with the `PAGEMAP_SCAN` ioctl (Documentation/admin-guide/mm/pagemap.rst; Linux
-//! 6.7).
+//! Scans `/proc/PID/pagemap` with the `PAGEMAP_SCAN` ioctl
+//! (Documentation/admin-guide/mm/pagemap.rst; Linux 6.7).
 
 use std::fs::File;
 use std::hint::black_box;
@@ -29,19 +29,25 @@ pub mod category {
     pub const SWAPPED: u64 = 1 << 4;
     /// The page is the kernel's shared zero page.
     pub const ZERO: u64 = 1 << 5;
-    /// The page is a guard page, which must not be touched (`MADV_GUARD_INSTALL`; Linux 6.15). It has no content, and the
-    /// kernel also counts it as swapped.
+    /// The page is a guard page, which must not be touched (`MADV_GUARD_INSTALL`; Linux 6.15). It
+    /// has no content, and the kernel also counts it as swapped.
     pub const GUARD: u64 = 1 << 8;
 }
 
-/// The bit of an entry of `/proc/PID/pagemap` that marks a guard page ([`category::GUARD`]). Earlier kernels never set it.
+/// The bit of an entry of `/proc/PID/pagemap` that marks a guard page ([`category::GUARD`]).
+/// Earlier kernels never set it.
 pub const GUARD_ENTRY: u64 = 1 << 58;
 
 /// The bits of an entry of `/proc/PID/pagemap` for a page that is in memory or in swap.
 pub const PRESENT_OR_SWAPPED_ENTRY: u64 = 1 << 63 | 1 << 62;
 
-/// Calls `each` with the address and the raw pagemap entry of each page of `span`, in ascending order.
-pub fn for_each_entry(pagemap: &File, span: Span, mut each: impl FnMut(u64, u64)) -> io::Result<()> {
+/// Calls `each` with the address and the raw pagemap entry of each page of `span`, in ascending
+/// order.
+pub fn for_each_entry(
+    pagemap: &File,
+    span: Span,
+    mut each: impl FnMut(u64, u64),
+) -> io::Result<()> {
     const ENTRIES_PER_READ: usize = 8192;
     let mut entries = Vec::new();
     for start in (span.start..span.end).step_by(ENTRIES_PER_READ * PAGE) {
@@ -55,8 +61,8 @@ pub fn for_each_entry(pagemap: &File, span: Span, mut each: impl FnMut(u64, u64)
     Ok(())
 }
 
-/// Returns [`category::GUARD`] if the kernel supports it, and 0 otherwise. Scanning for an unsupported
-/// category fails.
+/// Returns [`category::GUARD`] if the kernel supports it, and 0 otherwise. Scanning for an
+/// unsupported category fails.
 pub fn supported_guard_category() -> u64 {
     static GUARD: OnceLock<u64> = OnceLock::new();
     *GUARD.get_or_init(|| if supports_categories(category::GUARD) { category::GUARD } else { 0 })
@@ -75,8 +81,8 @@ pub fn supports_categories(categories: u64) -> bool {
 pub mod flag {
     /// Write-protect the matching pages.
     pub const PROTECT: u64 = 1 << 0;
-    /// Makes `PAGEMAP_SCAN` fail with `EPERM` if a mapping isn't registered for asynchronous userfaultfd
-    /// write protection.
+    /// Makes `PAGEMAP_SCAN` fail with `EPERM` if a mapping isn't registered for asynchronous
+    /// userfaultfd write protection.
     pub const ALL_REGISTERED: u64 = 1 << 1;
 }
 
@@ -132,7 +138,8 @@ impl PagemapScan {
         unsafe { transmute(self) }
     }
 
-    /// Scans all of `span`, using `regions` as a buffer, and calls `each` for every page region found.
+    /// Scans all of `span`, using `regions` as a buffer, and calls `each` for every page region
+    /// found.
     pub fn for_each(
         self,
         pagemap: &File,
@@ -152,8 +159,9 @@ impl PagemapScan {
         Ok(())
     }
 
-    /// Runs the `PAGEMAP_SCAN` ioctl on the address range `span`. Returns the number of page regions that
-    /// were found, and the address at which the scan stopped. It stops early when `regions` is full.
+    /// Runs the `PAGEMAP_SCAN` ioctl on the address range `span`. Returns the number of page
+    /// regions that were found, and the address at which the scan stopped. It stops early when
+    /// `regions` is full.
     pub fn run(
         mut self,
         pagemap: BorrowedFd<'_>,
@@ -166,15 +174,16 @@ impl PagemapScan {
         self.walk_end = span.start;
         self.vec = regions.as_mut_ptr().expose_provenance() as u64;
         self.vec_len = regions.len() as u64;
-        // SAFETY: `self` is the argument this request takes, and `vec` points to `vec_len` regions; both outlive the call.
+        // SAFETY: `self` is the argument this request takes, and `vec` points to `vec_len` regions;
+        // both outlive the call.
         let found = unsafe { libc::ioctl(pagemap.as_raw_fd(), PAGEMAP_SCAN, &raw mut self) };
         let found = usize::try_from(found).map_err(|_| io::Error::last_os_error())?;
         Ok((found, self.walk_end))
     }
 }
 
-/// Calls `probe` with the address of a page in this process that was read but never written, and so maps the
-/// zero page.
+/// Calls `probe` with the address of a page in this process that was read but never written, and so
+/// maps the zero page.
 pub fn with_zero_page<T>(probe: impl FnOnce(u64) -> T) -> io::Result<T> {
     let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     // SAFETY: without MAP_FIXED, the kernel picks an unused address.

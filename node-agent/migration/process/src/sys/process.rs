@@ -1,11 +1,12 @@
-//! Compares address spaces and open files (kcmp(2)) and controls System V shared memory segments (shmctl(2)).
+//! Compares address spaces and open files (kcmp(2)) and controls System V shared memory segments
+//! (shmctl(2)).
 
 use std::cmp::Ordering;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Compares the address spaces of two processes. Returns `Equal` if they share one; otherwise the order is
-/// arbitrary but stable.
+/// Compares the address spaces of two processes. Returns `Equal` if they share one; otherwise the
+/// order is arbitrary but stable.
 pub fn compare_memory(one: i32, other: i32) -> io::Result<Ordering> {
     const KCMP_VM: libc::c_int = 1;
     compare([one, other], KCMP_VM, [0, 0])

@@ -1,18 +1,19 @@
-//! Asynchronous write protection with userfaultfd: the kernel records the first write to each page without
-//! blocking the writer (Documentation/admin-guide/mm/userfaultfd.rst; Linux 6.7).
+//! Asynchronous write protection with userfaultfd: the kernel records the first write to each page
+//! without blocking the writer (Documentation/admin-guide/mm/userfaultfd.rst; Linux 6.7).
 
 use std::io;
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd};
 
+use nix::errno::Errno;
+
 use super::uffd::{API, HANDSHAKE, REGISTER, WRITE_PROTECT, request};
 use crate::ranges::Span;
-use nix::errno::Errno;
 
 const FEATURE_ASYNC: u64 = 1 << 15;
 const MODE_WRITE_PROTECT: u64 = 1 << 1;
 
-/// Flags for userfaultfd(2): close-on-exec, nonblocking and `UFFD_USER_MODE_ONLY`. Handling kernel-mode
-/// faults would require privileges.
+/// Flags for userfaultfd(2): close-on-exec, nonblocking and `UFFD_USER_MODE_ONLY`. Handling
+/// kernel-mode faults would require privileges.
 pub const UFFD_CREATE_FLAGS: i32 = libc::O_CLOEXEC | libc::O_NONBLOCK | 1;
 
 /// Creates a userfaultfd for the calling process.

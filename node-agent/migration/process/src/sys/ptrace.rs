@@ -1,8 +1,10 @@
-//! Per-thread ptrace(2) requests for x86-64. All requests must come from the thread that seized the tracee.
+//! Per-thread ptrace(2) requests for x86-64. All requests must come from the thread that seized the
+//! tracee.
 
-use nix::errno::Errno;
 use std::io;
 use std::ptr;
+
+use nix::errno::Errno;
 
 /// The general-purpose registers of a tracee.
 pub type Registers = libc::user_regs_struct;
@@ -22,8 +24,8 @@ pub enum ResumeMode {
 /// The reason why a tracee stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StopReason {
-    /// The tracee was interrupted, was just created, forked or entered a group stop. It hasn't checked for
-    /// pending signals yet.
+    /// The tracee was interrupted, was just created, forked or entered a group stop. It hasn't
+    /// checked for pending signals yet.
     Trap,
     /// The tracee is entering or leaving a system call.
     Syscall,
@@ -47,10 +49,15 @@ pub fn seize(tid: i32) -> io::Result<()> {
     request(libc::PTRACE_SEIZE, tid, 0, libc::PTRACE_O_TRACESYSGOOD as usize)
 }
 
-/// Attaches to a thread without stopping it. The kernel kills the tracee if the tracer exits without
-/// detaching.
+/// Attaches to a thread without stopping it. The kernel kills the tracee if the tracer exits
+/// without detaching.
 pub fn seize_with_exit_kill(tid: i32) -> io::Result<()> {
-    request(libc::PTRACE_SEIZE, tid, 0, (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL) as usize)
+    request(
+        libc::PTRACE_SEIZE,
+        tid,
+        0,
+        (libc::PTRACE_O_TRACESYSGOOD | libc::PTRACE_O_EXITKILL) as usize,
+    )
 }
 
 /// Suspends the tracee's seccomp filters for as long as it is traced.
@@ -114,12 +121,12 @@ pub fn registers(tid: i32) -> io::Result<Registers> {
     Ok(registers)
 }
 
-/// Returns whether the tracee entered its system call through the 64-bit ABI. System call numbers differ
-/// under `int 0x80`.
+/// Returns whether the tracee entered its system call through the 64-bit ABI. System call numbers
+/// differ under `int 0x80`.
 pub(crate) fn is_in_native_call(tid: i32) -> io::Result<bool> {
     const AUDIT_ARCH_X86_64: u32 = 0xc000_003e;
-    // The architecture is the second word of `struct ptrace_syscall_info`. The kernel writes no more than the
-    // given size.
+    // The architecture is the second word of `struct ptrace_syscall_info`. The kernel writes no
+    // more than the given size.
     let mut words = [0_u32; 2];
     request(libc::PTRACE_GET_SYSCALL_INFO, tid, size_of_val(&words), address_of(&mut words))?;
     Ok(words[1] == AUDIT_ARCH_X86_64)
@@ -130,8 +137,8 @@ pub fn set_registers(tid: i32, registers: &Registers) -> io::Result<()> {
     request(libc::PTRACE_SETREGS, tid, 0, ptr::from_ref(registers).expose_provenance())
 }
 
-/// Returns the tracee's signal mask. If the tracee is blocked in a system call with a temporary mask, returns
-/// the mask that will be restored afterwards.
+/// Returns the tracee's signal mask. If the tracee is blocked in a system call with a temporary
+/// mask, returns the mask that will be restored afterwards.
 pub fn signal_mask(tid: i32) -> io::Result<SignalMask> {
     let mut mask: SignalMask = 0;
     request(libc::PTRACE_GETSIGMASK, tid, size_of::<SignalMask>(), address_of(&mut mask))?;
@@ -140,7 +147,12 @@ pub fn signal_mask(tid: i32) -> io::Result<SignalMask> {
 
 /// Sets the tracee's signal mask.
 pub fn set_signal_mask(tid: i32, mask: SignalMask) -> io::Result<()> {
-    request(libc::PTRACE_SETSIGMASK, tid, size_of::<SignalMask>(), ptr::from_ref(&mask).expose_provenance())
+    request(
+        libc::PTRACE_SETSIGMASK,
+        tid,
+        size_of::<SignalMask>(),
+        ptr::from_ref(&mask).expose_provenance(),
+    )
 }
 
 /// Returns the address of the tracee's rseq area, if it has registered one (rseq(2)).
@@ -152,12 +164,12 @@ pub(crate) fn rseq(tid: i32) -> io::Result<Option<u64>> {
     Ok((found.rseq_abi_pointer != 0).then_some(found.rseq_abi_pointer))
 }
 
-/// Returns the stop reason if the tracee has stopped, without blocking. Never reaps a process, not even our
-/// own child.
+/// Returns the stop reason if the tracee has stopped, without blocking. Never reaps a process, not
+/// even our own child.
 pub fn poll_stop(tid: i32) -> io::Result<Option<StopReason>> {
     let found = wait(tid, libc::WSTOPPED | libc::WNOHANG)?;
-    // SAFETY: `found` was filled in by waitid or is still zero, so the union holds the fields of a child
-    // state change.
+    // SAFETY: `found` was filled in by waitid or is still zero, so the union holds the fields of a
+    // child state change.
     let (pid, status) = unsafe { (found.si_pid(), found.si_status()) };
     Ok((pid != 0).then(|| decode_status(status)))
 }
@@ -168,8 +180,8 @@ pub fn await_stop(tid: i32) -> io::Result<StopReason> {
     poll_stop(tid)?.ok_or_else(|| io::Error::from_raw_os_error(libc::ESRCH))
 }
 
-/// Waits for any tracee of this thread to stop. Tracees that exit are released to their parents. Fails if no
-/// tracee is left.
+/// Waits for any tracee of this thread to stop. Tracees that exit are released to their parents.
+/// Fails if no tracee is left.
 pub fn await_any() -> io::Result<(i32, StopReason)> {
     loop {
         if let Some((tid, TraceEvent::Stopped(reason))) = next_event(ANY_TRACEE, 0)? {
@@ -185,15 +197,17 @@ pub fn next_event(tid: i32, flags: i32) -> io::Result<Option<(i32, TraceEvent)>>
     match unsafe { libc::waitpid(tid, &raw mut status, flags | libc::__WALL | libc::__WNOTHREAD) } {
         -1 => Err(io::Error::last_os_error()),
         0 => Ok(None),
-        tid if libc::WIFSTOPPED(status) => Ok(Some((tid, TraceEvent::Stopped(decode_status(status >> 8))))),
+        tid if libc::WIFSTOPPED(status) => {
+            Ok(Some((tid, TraceEvent::Stopped(decode_status(status >> 8)))))
+        }
         tid => Ok(Some((tid, TraceEvent::Exited))),
     }
 }
 
 fn wait(tid: i32, flags: i32) -> io::Result<libc::siginfo_t> {
     let id = libc::id_t::try_from(tid).map_err(io::Error::other)?;
-    // SAFETY: the struct contains only integers, so all zeros is valid. It means "no event" until the kernel
-    // fills it in.
+    // SAFETY: the struct contains only integers, so all zeros is valid. It means "no event" until
+    // the kernel fills it in.
     let mut found: libc::siginfo_t = unsafe { std::mem::zeroed() };
     // SAFETY: `found` outlives the call and is what waitid(2) writes to.
     Errno::result(unsafe { libc::waitid(libc::P_PID, id, &raw mut found, flags | libc::__WALL) })?;
@@ -206,16 +220,18 @@ fn address_of<T>(value: &mut T) -> usize {
 
 fn decode_status(status: i32) -> StopReason {
     match (status >> 8, status & 0xff) {
-        (libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_CLONE, _) => StopReason::Trap,
+        (libc::PTRACE_EVENT_STOP | libc::PTRACE_EVENT_FORK | libc::PTRACE_EVENT_CLONE, _) => {
+            StopReason::Trap
+        }
         (_, signal) if signal == libc::SIGTRAP | 0x80 => StopReason::Syscall,
         (_, signal) => StopReason::Signal(signal),
     }
 }
 
 fn request(what: libc::c_uint, tid: i32, address: usize, data: usize) -> io::Result<()> {
-    // SAFETY: each request above takes either no pointer or a pointer to a live value of the size that the
-    // kernel reads or writes. Changing a tracee's state is the caller's responsibility and doesn't affect
-    // this process.
+    // SAFETY: each request above takes either no pointer or a pointer to a live value of the size
+    // that the kernel reads or writes. Changing a tracee's state is the caller's responsibility and
+    // doesn't affect this process.
     let done = unsafe { libc::ptrace(what, tid, address, data) };
     if done == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

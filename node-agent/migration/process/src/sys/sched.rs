@@ -4,13 +4,14 @@ use std::{io, ptr};
 
 use nix::errno::Errno;
 
-/// Constants from ioprio_set(2): the selector for one thread, the bit position of the class, and the
-/// unprivileged classes.
+/// Constants from ioprio_set(2): the selector for one thread, the bit position of the class, and
+/// the unprivileged classes.
 const WHO_THREAD: libc::c_int = 1;
 const CLASS_SHIFT: u32 = 13;
 const UNPRIVILEGED_CLASSES: [i64; 2] = [2, 3];
 
-/// Returns a thread's scheduling policy, including the `SCHED_RESET_ON_FORK` flag (sched_getscheduler(2)).
+/// Returns a thread's scheduling policy, including the `SCHED_RESET_ON_FORK` flag
+/// (sched_getscheduler(2)).
 pub fn policy(tid: i32) -> io::Result<i32> {
     // SAFETY: the call takes an integer and accesses no memory in this process.
     Ok(Errno::result(unsafe { libc::sched_getscheduler(tid) })?)

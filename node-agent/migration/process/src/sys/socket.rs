@@ -4,13 +4,23 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 /// Reads a socket option into `value`. For some options, the kernel also reads input from `value`.
-pub fn get(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &mut [u8]) -> io::Result<()> {
+pub fn get(
+    socket: BorrowedFd<'_>,
+    (level, option): (i32, i32),
+    value: &mut [u8],
+) -> io::Result<()> {
     let mut length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
-    // SAFETY: `value` and `length` outlive the call, and the kernel writes at most `length` bytes. The
-    // exception is `MCAST_MSFILTER`, for which it writes as many sources as `value` requests; `multicast.rs`
-    // reserves space for them.
+    // SAFETY: `value` and `length` outlive the call, and the kernel writes at most `length` bytes.
+    // The exception is `MCAST_MSFILTER`, for which it writes as many sources as `value` requests;
+    // `multicast.rs` reserves space for them.
     let done = unsafe {
-        libc::getsockopt(socket.as_raw_fd(), level, option, value.as_mut_ptr().cast(), &raw mut length)
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            value.as_mut_ptr().cast(),
+            &raw mut length,
+        )
     };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
@@ -19,7 +29,9 @@ pub fn get(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &mut [u8]
 pub fn set(socket: BorrowedFd<'_>, (level, option): (i32, i32), value: &[u8]) -> io::Result<()> {
     let length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
     // SAFETY: `value` outlives the call, and `length` is its size.
-    let done = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value.as_ptr().cast(), length) };
+    let done = unsafe {
+        libc::setsockopt(socket.as_raw_fd(), level, option, value.as_ptr().cast(), length)
+    };
     if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
@@ -31,7 +43,8 @@ pub fn file(socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     // SAFETY: the request has no argument.
-    let fd = nix::errno::Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), SIOCUNIXFILE, 0) })?;
+    let fd =
+        nix::errno::Errno::result(unsafe { libc::ioctl(socket.as_raw_fd(), SIOCUNIXFILE, 0) })?;
     // SAFETY: the kernel just created this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

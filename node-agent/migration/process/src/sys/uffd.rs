@@ -1,12 +1,13 @@
-//! The userfaultfd(2) operations used to fill in another process's missing pages (ioctl_userfaultfd(2)).
+//! The userfaultfd(2) operations used to fill in another process's missing pages
+//! (ioctl_userfaultfd(2)).
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use crate::ranges::{PAGE_BYTES, Span};
 
-/// The `USERFAULTFD_IOC_NEW` ioctl on `/dev/userfaultfd`, which creates a userfaultfd for the caller's
-/// address space.
+/// The `USERFAULTFD_IOC_NEW` ioctl on `/dev/userfaultfd`, which creates a userfaultfd for the
+/// caller's address space.
 pub const NEW: u64 = 0xaa00;
 
 pub(super) const HANDSHAKE: libc::c_ulong = 0xc018_aa3f;
@@ -22,7 +23,8 @@ pub(super) const API: u64 = 0xaa;
 /// The userfaultfd features to enable: `UFFD_FEATURE_EVENT_{FORK,REMAP,REMOVE,UNMAP}`.
 const EVENTS: u64 = 1 << 1 | 1 << 2 | 1 << 3 | 1 << 6;
 
-/// The userfaultfd registration mode `UFFDIO_REGISTER_MODE_MISSING`, which reports faults on missing pages.
+/// The userfaultfd registration mode `UFFDIO_REGISTER_MODE_MISSING`, which reports faults on
+/// missing pages.
 const MISSING: u64 = 1;
 
 /// The size of `struct uffd_msg`.
@@ -50,7 +52,8 @@ pub enum UffdEvent {
     Unmapped(Span),
 }
 
-/// A failed attempt to fill missing pages through a userfaultfd, with the progress made before the error.
+/// A failed attempt to fill missing pages through a userfaultfd, with the progress made before the
+/// error.
 #[derive(Debug)]
 pub struct FillError {
     /// Number of bytes filled from the start of the range.
@@ -65,8 +68,8 @@ impl AsFd for Uffd {
 }
 
 impl Uffd {
-    /// Takes ownership of a descriptor created with [`NEW`] and enables fork, remap, remove and unmap events.
-    /// The descriptor must be nonblocking.
+    /// Takes ownership of a descriptor created with [`NEW`] and enables fork, remap, remove and
+    /// unmap events. The descriptor must be nonblocking.
     pub fn new(fd: OwnedFd) -> io::Result<Self> {
         let uffd = Self(fd);
         request(&uffd, HANDSHAKE, &mut [API, EVENTS, 0])?;
@@ -98,15 +101,15 @@ impl Uffd {
         Ok(request(self, WAKE, &mut [span.start, span.bytes()])?)
     }
 
-    /// Returns whether no process uses the address space any more. Probes by removing a nonexistent write
-    /// protection, which has no side effects.
+    /// Returns whether no process uses the address space any more. Probes by removing a nonexistent
+    /// write protection, which has no side effects.
     pub fn has_exited(&self) -> bool {
         const ANYWHERE: u64 = 1 << 20;
         request(self, WRITE_PROTECT, &mut [ANYWHERE, PAGE_BYTES, 0]) == Err(rustix::io::Errno::SRCH)
     }
 
-    /// Reads the pending userfaultfd events. Fails if no descriptor can be allocated for a forked child's
-    /// userfaultfd; that event can then be read again later.
+    /// Reads the pending userfaultfd events. Fails if no descriptor can be allocated for a forked
+    /// child's userfaultfd; that event can then be read again later.
     pub fn read(&self) -> io::Result<Vec<UffdEvent>> {
         let mut buffer = [0_u8; EVENTS_PER_READ * MESSAGE_BYTES];
         match rustix::io::read(&self.0, &mut buffer) {
@@ -121,16 +124,24 @@ impl Uffd {
 }
 
 /// Runs a userfaultfd ioctl.
-pub(super) fn request(uffd: impl AsFd, what: libc::c_ulong, argument: &mut [u64]) -> rustix::io::Result<()> {
-    // SAFETY: each ioctl above takes a struct of as many 64-bit words as its caller passes, and `argument`
-    // outlives the call. COPY also reads our pages, which its caller has borrowed. Only another process's
-    // memory is modified.
+pub(super) fn request(
+    uffd: impl AsFd,
+    what: libc::c_ulong,
+    argument: &mut [u64],
+) -> rustix::io::Result<()> {
+    // SAFETY: each ioctl above takes a struct of as many 64-bit words as its caller passes, and
+    // `argument` outlives the call. COPY also reads our pages, which its caller has borrowed. Only
+    // another process's memory is modified.
     let done = unsafe { libc::ioctl(uffd.as_fd().as_raw_fd(), what, argument.as_mut_ptr()) };
-    if done == 0 { Ok(()) } else { Err(rustix::io::Errno::from_raw_os_error(nix::errno::Errno::last_raw())) }
+    if done == 0 {
+        Ok(())
+    } else {
+        Err(rustix::io::Errno::from_raw_os_error(nix::errno::Errno::last_raw()))
+    }
 }
 
-/// Converts the result field of `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` to a byte count. A negative result is an
-/// errno and counts as 0.
+/// Converts the result field of `UFFDIO_COPY` or `UFFDIO_ZEROPAGE` to a byte count. A negative
+/// result is an errno and counts as 0.
 fn bytes_filled(result: u64) -> u64 {
     u64::try_from(result.cast_signed()).unwrap_or(0)
 }
@@ -143,9 +154,11 @@ fn parse(message: &[u8; MESSAGE_BYTES]) -> io::Result<UffdEvent> {
         0x12 => Ok(UffdEvent::Fault { address: word(2) / PAGE_BYTES * PAGE_BYTES }),
         0x13 => {
             let [a, b, c, d, ..] = words[1];
-            // SAFETY: the kernel just installed this descriptor for the reader of the event, so nothing else
-            // owns it.
-            Ok(UffdEvent::Forked(Uffd(unsafe { OwnedFd::from_raw_fd(i32::from_ne_bytes([a, b, c, d])) })))
+            // SAFETY: the kernel just installed this descriptor for the reader of the event, so
+            // nothing else owns it.
+            Ok(UffdEvent::Forked(Uffd(unsafe {
+                OwnedFd::from_raw_fd(i32::from_ne_bytes([a, b, c, d]))
+            })))
         }
         0x14 => Ok(UffdEvent::Remapped { from: word(1), to: word(2), bytes: word(3) }),
         0x15 => Ok(UffdEvent::Removed(span)),

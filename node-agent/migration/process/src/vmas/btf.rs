@@ -1,5 +1,5 @@
-//! Parses the kernel's BTF type information (Documentation/bpf/btf.rst) to find struct member offsets and
-//! function IDs.
+//! Parses the kernel's BTF type information (Documentation/bpf/btf.rst) to find struct member
+//! offsets and function IDs.
 
 pub(crate) mod layout;
 
@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::sync::LazyLock;
 
-/// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in memory, because
-/// the whole BTF data takes several megabytes.
+/// The kernel's structs and functions that Dray's BPF programs refer to. Only these are kept in
+/// memory, because the whole BTF data takes several megabytes.
 const STRUCTS: [&str; 31] = [
     "bpf_array",
     "bpf_iter_seq_task_common",
@@ -79,7 +79,8 @@ struct Sections<'a> {
 }
 
 impl BtfTypes {
-    /// Returns the running kernel's types, which are read on first use. `None` if the kernel has no valid BTF.
+    /// Returns the running kernel's types, which are read on first use. `None` if the kernel has no
+    /// valid BTF.
     pub fn of_kernel() -> Option<&'static Self> {
         static KERNEL: LazyLock<Option<BtfTypes>> = LazyLock::new(|| {
             BtfTypes::parse(&std::fs::read("/sys/kernel/btf/vmlinux").ok()?, &STRUCTS, &FUNCTIONS)
@@ -92,13 +93,14 @@ impl BtfTypes {
         self.functions.get(name).copied()
     }
 
-    /// Returns the byte offset of a member of a struct that is listed in [`STRUCTS`], in the form that a BPF
-    /// instruction takes.
+    /// Returns the byte offset of a member of a struct that is listed in [`STRUCTS`], in the form
+    /// that a BPF instruction takes.
     pub fn offset(&self, structure: &str, member: &str) -> Option<i16> {
         i16::try_from(self.structs.get(structure)?.get(member.as_bytes())? / 8).ok()
     }
 
-    /// Finds the named structs and functions in one pass. Of several with the same name, the first counts.
+    /// Finds the named structs and functions in one pass. Of several with the same name, the first
+    /// counts.
     fn parse(bytes: &[u8], structs: &[&'static str], functions: &[&'static str]) -> Option<Self> {
         let btf = Sections::parse(bytes)?;
         let mut found = Self::default();
@@ -123,8 +125,8 @@ impl BtfTypes {
 
 impl<'a> Sections<'a> {
     fn parse(bytes: &'a [u8]) -> Option<Self> {
-        // The header holds magic, version, flags and its own length, then the offset and length of the type
-        // and string sections.
+        // The header holds magic, version, flags and its own length, then the offset and length of
+        // the type and string sections.
         let header = word(bytes, 4)?;
         let section = |offsets: usize| {
             let start = header.checked_add(word(bytes, offsets)?)?;
@@ -142,11 +144,13 @@ impl<'a> Sections<'a> {
         Some(Self { types, strings, offsets })
     }
 
-    /// Lists the members of the type at byte offset `at`, including those of nested anonymous structs and unions.
+    /// Lists the members of the type at byte offset `at`, including those of nested anonymous
+    /// structs and unions.
     fn members(&self, at: usize) -> Option<Members> {
         let info = word(self.types, at + 4)?;
         let mut members = Members::new();
-        let count = if matches!(kind_of(info), kind::STRUCT | kind::UNION) { info & 0xffff } else { 0 };
+        let count =
+            if matches!(kind_of(info), kind::STRUCT | kind::UNION) { info & 0xffff } else { 0 };
         for member in (at + TYPE_BYTES..).step_by(MEMBER_BYTES).take(count) {
             // If the struct has bit fields, the top byte holds the field's width.
             let start = word(self.types, member + 8)? & 0x00ff_ffff;
@@ -164,15 +168,16 @@ impl<'a> Sections<'a> {
     fn name_among(&self, at: usize, wanted: &[&'static str]) -> Option<&'static str> {
         // Finding the end of each of the kernel's 50,000 names would take milliseconds.
         let text = self.strings.get(word(self.types, at)?..)?;
-        wanted
-            .iter()
-            .copied()
-            .find(|wanted| text.get(wanted.len()) == Some(&0) && text.starts_with(wanted.as_bytes()))
+        wanted.iter().copied().find(|wanted| {
+            text.get(wanted.len()) == Some(&0) && text.starts_with(wanted.as_bytes())
+        })
     }
 
     /// Returns the name of the type or member at byte offset `at`.
     fn name(&self, at: usize) -> Option<&'a [u8]> {
-        Some(CStr::from_bytes_until_nul(self.strings.get(word(self.types, at)?..)?).ok()?.to_bytes())
+        Some(
+            CStr::from_bytes_until_nul(self.strings.get(word(self.types, at)?..)?).ok()?.to_bytes(),
+        )
     }
 }
 
@@ -185,7 +190,8 @@ fn kind_of(info: usize) -> u32 {
 fn following_bytes(info: usize) -> Option<usize> {
     let count = info & 0xffff;
     match kind_of(info) {
-        // Nothing follows pointers, forward declarations, typedefs, qualifiers, functions, floats and type tags.
+        // Nothing follows pointers, forward declarations, typedefs, qualifiers, functions, floats
+        // and type tags.
         2 | 7..=12 | 16 | 18 => Some(0),
         // One word follows integers, variables and declaration tags.
         1 | 14 | 17 => Some(4),
@@ -193,7 +199,8 @@ fn following_bytes(info: usize) -> Option<usize> {
         3 => Some(12),
         // Two words follow for each value of an enumeration and for each parameter of a function.
         6 | 13 => Some(count * 8),
-        // Three words follow for each struct or union member, section variable and 64-bit enum value.
+        // Three words follow for each struct or union member, section variable and 64-bit enum
+        // value.
         4 | 5 | 15 | 19 => Some(count * 12),
         _ => None,
     }
@@ -245,6 +252,8 @@ mod tests {
     #[test]
     fn rejects_truncated_input() {
         let bytes = sample();
-        assert!((0..bytes.len()).all(|length| BtfTypes::parse(&bytes[..length], &[], &[]).is_none()));
+        assert!(
+            (0..bytes.len()).all(|length| BtfTypes::parse(&bytes[..length], &[], &[]).is_none())
+        );
     }
 }

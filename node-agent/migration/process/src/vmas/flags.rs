@@ -1,10 +1,10 @@
 //! The `VmFlags` names that `/proc/PID/smaps` uses for the flags of a mapping (proc_pid_smaps(5)).
 
-/// The `VmFlags` names of `/proc/PID/smaps`, indexed by bit. Unnamed bits and all bits above 31 are left out,
-/// because they have changed meaning between kernel versions.
+/// The `VmFlags` names of `/proc/PID/smaps`, indexed by bit. Unnamed bits and all bits above 31 are
+/// left out, because they have changed meaning between kernel versions.
 pub const VM_FLAG_NAMES: [&str; 32] = [
-    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "gd", "um", "pf", "", "uw", "lo", "io", "sr", "rr", "dc",
-    "de", "lf", "ac", "nr", "ht", "sf", "ar", "wf", "dd", "sd", "mm", "hg", "nh", "mg",
+    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "gd", "um", "pf", "", "uw", "lo", "io", "sr",
+    "rr", "dc", "de", "lf", "ac", "nr", "ht", "sf", "ar", "wf", "dd", "sd", "mm", "hg", "nh", "mg",
 ];
 
 /// Formats flags as the value of a `VmFlags` line. Returns `None` if an unknown flag is set.

@@ -3,14 +3,15 @@
 use std::io::{self, BufRead, Read};
 use std::os::fd::{AsFd, OwnedFd};
 
-use super::btf::BtfTypes;
 use dray_linux::bpf::{self, IteratorScope, SEQ_WRITE, insn};
+
+use super::btf::BtfTypes;
 
 /// Size of the record that the BPF program writes per mapping: seven 64-bit words.
 const RECORD_BYTES: usize = 56;
 
-/// Buffer size for reading memory mappings from the BPF iterator. Kept small because the kernel fills the
-/// rest of the last read by repeating the final mapping, which takes time.
+/// Buffer size for reading memory mappings from the BPF iterator. Kept small because the kernel
+/// fills the rest of the last read by repeating the final mapping, which takes time.
 const READ_BUFFER_BYTES: usize = 100 * RECORD_BYTES;
 
 /// A loaded BPF iterator program that lists a process's mappings.
@@ -24,12 +25,13 @@ pub struct Vma {
     pub end: u64,
     pub flags: u64,
     pub offset_pages: u64,
-    /// The address of the mapped file's `dentry`, which all mappings of one path share. Zero for anonymous memory.
+    /// The address of the mapped file's `dentry`, which all mappings of one path share. Zero for
+    /// anonymous memory.
     pub path: u64,
     /// The address of the `struct file`. On overlayfs, its inode is that of a layer.
     pub file: u64,
-    /// `vm_lock_seq`, which changes whenever the mapping is changed, or copied by fork(2) or mremap(2)
-    /// (the kernel's mm/process_addrs.rst). `None` before Linux 6.4.
+    /// `vm_lock_seq`, which changes whenever the mapping is changed, or copied by fork(2) or
+    /// mremap(2) (the kernel's mm/process_addrs.rst). `None` before Linux 6.4.
     pub generation: Option<u32>,
 }
 
@@ -45,7 +47,8 @@ impl VmaWalker {
     pub(super) fn load() -> Option<Self> {
         let types = BtfTypes::of_kernel()?;
         let offset = |member| types.offset("vm_area_struct", member);
-        let members = [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
+        let members =
+            [offset("vm_start")?, offset("vm_end")?, offset("vm_flags")?, offset("vm_pgoff")?];
         let dentry = types.offset("file", "f_path")? + types.offset("path", "dentry")?;
         let program = program(members, offset("vm_file")?, dentry, offset("vm_lock_seq"));
         bpf::load(&program, types.function("bpf_iter_task_vma")?).ok().map(Self)
@@ -77,8 +80,8 @@ fn mapping(record: &[u8; RECORD_BYTES]) -> Vma {
     Vma { start, end, flags, offset_pages, path, file, generation: generation.try_into().ok() }
 }
 
-/// Builds the BPF iterator program that emits one record per memory mapping:
-/// `if (vma) seq_write(meta->seq, {six members of vma, vma->vm_file ? its dentry : 0})`. The context holds
+/// Builds the BPF iterator program that emits one record per memory mapping: `if (vma)
+/// seq_write(meta->seq, {six members of vma, vma->vm_file ? its dentry : 0})`. The context holds
 /// pointers to `meta`, the task and the VMA; `seq` is the first member of `meta`.
 fn program(
     [start, end, flags, offset]: [i16; 4],

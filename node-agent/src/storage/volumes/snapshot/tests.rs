@@ -1,9 +1,11 @@
-use super::*;
-use crate::machine::volume_links::unshared;
-use dray_volume::BlockReceiver;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use dray_volume::BlockReceiver;
+
+use super::*;
+use crate::machine::volume_links::unshared;
 
 /// Mounted volumes in a temporary directory.
 struct Group {
@@ -43,8 +45,10 @@ impl Group {
     fn restore(&self, mut stream: &[u8]) -> Vec<Vec<u8>> {
         let open = |index| BlockReceiver::open(&self.path("copy", index), self.size_bytes).unwrap();
         let mut targets: Vec<BlockReceiver> = (0..self.count).map(open).collect();
-        read_snapshot(&mut stream, self.count, |index, round| Ok(targets[index].apply(round).map(drop)?))
-            .unwrap();
+        read_snapshot(&mut stream, self.count, |index, round| {
+            Ok(targets[index].apply(round).map(drop)?)
+        })
+        .unwrap();
         assert!(stream.is_empty());
         let read = |(index, mut target): (usize, BlockReceiver)| {
             target.finish().unwrap();
@@ -97,7 +101,8 @@ fn snapshot_is_consistent_across_volumes() {
     let count = AtomicU64::new(0);
     let streams = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
-            let files = [0, 1].map(|index| File::create(group.path("files", index).join("data")).unwrap());
+            let files =
+                [0, 1].map(|index| File::create(group.path("files", index).join("data")).unwrap());
             while !is_done.load(Ordering::SeqCst) {
                 let bytes = count.load(Ordering::SeqCst).to_le_bytes();
                 for file in files.iter() {

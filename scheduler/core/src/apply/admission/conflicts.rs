@@ -14,7 +14,11 @@ use crate::state::{Claim, State, tls_settings};
 type RouteProblem = (&'static str, String);
 
 /// Checks what a workload has added since `old`, in the state after the command.
-pub(super) fn check(state: &State, old: Option<&WorkloadSpec>, workload: &Workload) -> Result<(), Refusal> {
+pub(super) fn check(
+    state: &State,
+    old: Option<&WorkloadSpec>,
+    workload: &Workload,
+) -> Result<(), Refusal> {
     let Workload { name, spec, .. } = workload;
 
     let mut violations = port_violations(state, old, workload);
@@ -29,14 +33,25 @@ pub(super) fn check(state: &State, old: Option<&WorkloadSpec>, workload: &Worklo
     Ok(())
 }
 
-fn port_violations(state: &State, old: Option<&WorkloadSpec>, workload: &Workload) -> Vec<Violation> {
+fn port_violations(
+    state: &State,
+    old: Option<&WorkloadSpec>,
+    workload: &Workload,
+) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (field, (protocol, port)) in workload.spec.template.newly_published(old.map(|old| &old.template)) {
+    for (field, (protocol, port)) in
+        workload.spec.template.newly_published(old.map(|old| &old.template))
+    {
         let problem = match state.rival(&Claim::Port(protocol, port), workload.name.as_str()) {
             Some(Workload { name, deleting: true, .. }) => {
-                format!("port {port} is in use until the last task of deleted workload {name} has stopped")
+                format!(
+                    "port {port} is in use until the last task of deleted workload {name} has \
+                     stopped"
+                )
             }
-            Some(Workload { name, .. }) => format!("port {port} is already published by workload {name}"),
+            Some(Workload { name, .. }) => {
+                format!("port {port} is already published by workload {name}")
+            }
             None => continue,
         };
         violations.push(Violation { field, problem: format!("{problem}; choose another port") });
@@ -67,7 +82,8 @@ fn foreign_host(state: &State, namespace: &str, host: &str) -> Option<RouteProbl
     let mut claims = [Claim::Host(host.into())].into_iter().chain(overlapping);
 
     let rival = claims.find_map(|claim| state.rival(&claim, namespace))?;
-    let theirs = rival.spec.ingress.iter().find(|route| dray_model::ingress::overlap(&route.host, host));
+    let theirs =
+        rival.spec.ingress.iter().find(|route| dray_model::ingress::overlap(&route.host, host));
     let host = theirs.map_or(host, |route| &route.host);
     Some(("host", format!("{host} belongs to the namespace {}", rival.name.namespace())))
 }
@@ -79,7 +95,8 @@ fn taken_path(
     earlier: &[IngressRoute],
 ) -> Option<RouteProblem> {
     let claim = Claim::of_route(route);
-    let is_repeated = earlier.iter().any(|other| other.host == route.host && Claim::of_route(other) == claim);
+    let is_repeated =
+        earlier.iter().any(|other| other.host == route.host && Claim::of_route(other) == claim);
 
     let other = if is_repeated { name } else { &state.rival(&claim, name.as_str())?.name };
     Some(("path", format!("{}{} is already routed to workload {other}", route.host, route.path)))
@@ -90,16 +107,26 @@ fn other_certificate(state: &State, route: &IngressRoute) -> Option<RouteProblem
     let other = &state.rival(&Claim::Certificate(host.clone()), &tls_settings(route))?.name;
     Some((
         "tls",
-        format!("a host has one certificate, but workload {other} has other TLS settings for {host}"),
+        format!(
+            "a host has one certificate, but workload {other} has other TLS settings for {host}"
+        ),
     ))
 }
 
-fn missing_certificate(state: &State, namespace: &str, route: &IngressRoute) -> Option<RouteProblem> {
+fn missing_certificate(
+    state: &State,
+    namespace: &str,
+    route: &IngressRoute,
+) -> Option<RouteProblem> {
     let id = route.tls_secret(namespace)?;
-    if state.secret(&id).is_some_and(|secret| TLS_KEYS.iter().all(|key| secret.values.contains_key(*key))) {
+    if state
+        .secret(&id)
+        .is_some_and(|secret| TLS_KEYS.iter().all(|key| secret.values.contains_key(*key)))
+    {
         return None;
     }
 
-    let create = format!("clusterctl secret create {} --from-file tls.crt --from-file tls.key", id.name);
+    let create =
+        format!("clusterctl secret create {} --from-file tls.crt --from-file tls.key", id.name);
     Some(("tlsSecret", format!("needs a secret with the keys tls.crt and tls.key: `{create}`")))
 }

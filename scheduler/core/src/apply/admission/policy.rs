@@ -33,18 +33,23 @@ pub(super) fn check_workload(
     new: &Workload,
 ) -> Result<(), Refusal> {
     let kept = old.map(privileges).unwrap_or_default();
-    let added = privileges(&new.spec).into_iter().filter(|(privilege, _)| !kept.contains_key(privilege));
+    let added =
+        privileges(&new.spec).into_iter().filter(|(privilege, _)| !kept.contains_key(privilege));
 
     let mut violations = Vec::new();
-    for (privilege, field) in added.filter(|(privilege, _)| !privilege.is_allowed(policy)).take(LISTED_MAX) {
+    for (privilege, field) in
+        added.filter(|(privilege, _)| !privilege.is_allowed(policy)).take(LISTED_MAX)
+    {
         let (subject, rule) = privilege.explain(policy);
-        violations.push(Violation { field, problem: denial(new.name.namespace(), &subject, &rule) });
+        violations
+            .push(Violation { field, problem: denial(new.name.namespace(), &subject, &rule) });
     }
 
     if violations.is_empty() { Ok(()) } else { Err(Refusal::PolicyDenied { violations }) }
 }
 
-/// Refuses a change that takes a namespace beyond its number of tasks, objects or bytes, or further beyond.
+/// Refuses a change that takes a namespace beyond its number of tasks, objects or bytes, or further
+/// beyond.
 pub(super) fn check_footprint(
     namespace: &str,
     policy: &NamespacePolicy,
@@ -55,7 +60,9 @@ pub(super) fn check_footprint(
 
     let (field, subject, rule) = if new.tasks > old.tasks.max(max_tasks.into()) {
         ("spec", format!("{} tasks", new.tasks), format!("maxTasks: {max_tasks}"))
-    } else if let Some(objects) = new.objects_since(old).filter(|objects| *objects > max_objects.into()) {
+    } else if let Some(objects) =
+        new.objects_since(old).filter(|objects| *objects > max_objects.into())
+    {
         ("metadata.name", format!("{objects} objects"), format!("maxObjects: {max_objects}"))
     } else if new.bytes > old.bytes.max(max_stored_size.0) {
         (
@@ -71,7 +78,8 @@ pub(super) fn check_footprint(
     Err(Refusal::PolicyDenied { violations: vec![violation] })
 }
 
-/// Refuses another image or checkpoint for a namespace that has `used_bytes` of them, if that is its limit.
+/// Refuses another image or checkpoint for a namespace that has `used_bytes` of them, if that is
+/// its limit.
 pub(super) fn check_artifacts(
     namespace: &str,
     policy: &NamespacePolicy,
@@ -83,16 +91,19 @@ pub(super) fn check_artifacts(
 
     let rule = format!("maxArtifactSize: {}", policy.max_artifact_size);
     let problem = format!(
-        "{}, or remove unused images with `clusterctl image prune --force`; you can delete checkpoints yourself",
+        "{}, or remove unused images with `clusterctl image prune --force`; you can delete \
+         checkpoints yourself",
         denial(namespace, "more checkpoints or pulled images", &rule)
     );
-    Err(Refusal::PolicyDenied { violations: vec![Violation { field: "namespace".into(), problem }] })
+    Err(Refusal::PolicyDenied {
+        violations: vec![Violation { field: "namespace".into(), problem }],
+    })
 }
 
 fn denial(namespace: &str, subject: &str, rule: &str) -> String {
     format!(
-        "the policy of namespace {namespace} doesn't allow {subject} (`{rule}`); an operator of the whole cluster can \
-         change that with `clusterctl edit namespace {namespace}`"
+        "the policy of namespace {namespace} doesn't allow {subject} (`{rule}`); an operator of \
+         the whole cluster can change that with `clusterctl edit namespace {namespace}`"
     )
 }
 
@@ -112,7 +123,10 @@ fn privileges(spec: &WorkloadSpec) -> BTreeMap<Privilege<'_>, String> {
     for (i, route) in spec.ingress.iter().enumerate() {
         found.insert(Privilege::Host(&route.host), format!("spec.ingress[{i}].host"));
         if !route.directives.is_empty() {
-            found.insert(Privilege::Directives(&route.directives), format!("spec.ingress[{i}].directives"));
+            found.insert(
+                Privilege::Directives(&route.directives),
+                format!("spec.ingress[{i}].directives"),
+            );
         }
     }
 
@@ -121,8 +135,11 @@ fn privileges(spec: &WorkloadSpec) -> BTreeMap<Privilege<'_>, String> {
         if container.security_context.allow_rseq {
             found.insert(Privilege::Rseq, format!("{path}.securityContext.allowRseq"));
         }
-        for (i, mount) in container.host_paths.iter().enumerate().filter(|(_, mount)| !mount.read_only) {
-            found.insert(Privilege::WritableHostPath(&mount.path), format!("{path}.hostPaths[{i}]"));
+        for (i, mount) in
+            container.host_paths.iter().enumerate().filter(|(_, mount)| !mount.read_only)
+        {
+            found
+                .insert(Privilege::WritableHostPath(&mount.path), format!("{path}.hostPaths[{i}]"));
         }
     }
 
@@ -155,7 +172,9 @@ impl Privilege<'_> {
                 (format!("publishing port {port}"), list("publishedPorts", &policy.published_ports))
             }
             Privilege::Host(host) => (format!("the host {host}"), list("domains", &policy.domains)),
-            Privilege::Directives(_) => ("directives".into(), "allowIngressDirectives: false".into()),
+            Privilege::Directives(_) => {
+                ("directives".into(), "allowIngressDirectives: false".into())
+            }
             Privilege::WritableHostPath(path) => (
                 format!("mounting {path} without `readOnly`"),
                 list("writableHostPaths", &policy.writable_host_paths),

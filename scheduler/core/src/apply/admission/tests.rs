@@ -32,7 +32,8 @@ fn put_team(spec: NamespaceSpec) -> Op {
     Op::PutObject(Box::new(ObjectDefinition { name: "team".into(), labels: Labels::new(), spec }))
 }
 
-/// Applies a workload. Each key of `fields` is a field of the spec, or starts with `template.` or `container.`.
+/// Applies a workload. Each key of `fields` is a field of the spec, or starts with `template.` or
+/// `container.`.
 fn apply(name: &str, fields: &Value) -> Op {
     let mut spec = json!({"kind": "service", "replicas": 1, "template": {"containers": [{"name": "main", "image": "app:1"}]}});
     for (key, value) in fields.as_object().unwrap() {
@@ -53,7 +54,8 @@ fn apply(name: &str, fields: &Value) -> Op {
 }
 
 fn publishing(name: &str, ports: impl IntoIterator<Item = u16>) -> Op {
-    let ports: Vec<Value> = ports.into_iter().map(|port| json!({"port": port, "publish": port})).collect();
+    let ports: Vec<Value> =
+        ports.into_iter().map(|port| json!({"port": port, "publish": port})).collect();
     apply(name, &json!({"container.ports": ports}))
 }
 
@@ -91,7 +93,10 @@ fn default_policy_binds_only_tenants() {
         (json!({"container.ports": [{"port": 80, "publish": 8080}]}), "publishedPorts: []"),
         (json!({"ingress": route("*.example.com", "")}), "domains: []"),
         (json!({"ingress": route("example.com", "encode gzip")}), "allowIngressDirectives: false"),
-        (json!({"container.hostPaths": [{"path": "/srv", "mountPath": "/srv"}]}), "writableHostPaths: []"),
+        (
+            json!({"container.hostPaths": [{"path": "/srv", "mountPath": "/srv"}]}),
+            "writableHostPaths: []",
+        ),
         (
             json!({"container.securityContext": {"allowRseq": true}, "template.nodeSelector": {"rseq": "allowed"}}),
             "allowRseq: false",
@@ -103,8 +108,12 @@ fn default_policy_binds_only_tenants() {
         assert_refused(&mut state, apply("web.team", &fields), rule);
 
         run(&mut state, ADMIN, apply("web.team", &fields)).unwrap();
-        run(&mut state, TENANT, Op::ScaleWorkload { name: "web.team".parse().unwrap(), replicas: 2 })
-            .unwrap();
+        run(
+            &mut state,
+            TENANT,
+            Op::ScaleWorkload { name: "web.team".parse().unwrap(), replicas: 2 },
+        )
+        .unwrap();
     }
 }
 
@@ -119,8 +128,10 @@ fn objects_are_counted() {
 
 #[test]
 fn pulled_images_are_counted_until_their_nodes_drop_them() {
-    let policy =
-        NamespacePolicy { max_artifact_size: "128Mi".parse().unwrap(), ..NamespacePolicy::RESTRICTED };
+    let policy = NamespacePolicy {
+        max_artifact_size: "128Mi".parse().unwrap(),
+        ..NamespacePolicy::RESTRICTED
+    };
     let mut state = crate::testing::cluster(1);
     run(&mut state, ADMIN, put_team(NamespaceSpec { policy, ..NamespaceSpec::default() })).unwrap();
 
@@ -146,13 +157,21 @@ fn pull_for_team(digest: &str) -> Op {
 #[test]
 fn quota_covers_pids_counted_resources_and_limits() {
     let limits = Quantities { memory: "64Mi".parse().ok(), ..Quantities::default() };
-    let quota =
-        Quota { pids: Some(100), counted_resources: [("gpu".into(), 1)].into(), limits, ..Quota::default() };
+    let quota = Quota {
+        pids: Some(100),
+        counted_resources: [("gpu".into(), 1)].into(),
+        limits,
+        ..Quota::default()
+    };
     let mut state = with_team(NamespaceSpec { quota: quota.clone(), ..permissive() });
     assert_refused(&mut state, apply("web.team", &json!({})), "needs `resources.limits.memory`");
 
-    run(&mut state, ADMIN, put_team(NamespaceSpec { quota, default_limits: limits, ..permissive() }))
-        .unwrap();
+    run(
+        &mut state,
+        ADMIN,
+        put_team(NamespaceSpec { quota, default_limits: limits, ..permissive() }),
+    )
+    .unwrap();
     run(&mut state, TENANT, apply("web.team", &json!({}))).unwrap();
     for (fields, expected) in [
         (json!({"replicas": 2}), "limits.memory would rise from 64Mi to 128Mi"),
@@ -179,8 +198,10 @@ fn undo_does_not_take_a_port_back() {
 fn failed_update_gives_a_tenant_no_privilege_back() {
     for (role, rolls_back) in [("operator:team", false), ("viewer:team", true)] {
         let mut state = with_team(NamespaceSpec::default());
-        let spec =
-            ObjectSpec::User(UserSpec { roles: [role.parse().unwrap()].into(), allow_certificate: false });
+        let spec = ObjectSpec::User(UserSpec {
+            roles: [role.parse().unwrap()].into(),
+            allow_certificate: false,
+        });
         let user = ObjectDefinition { name: "tenant".into(), labels: Labels::new(), spec };
         let without_port = apply("z.team", &json!({"container.image": "app:2"}));
         for op in [Op::PutObject(Box::new(user)), publishing("z.team", [8080]), without_port] {
@@ -214,7 +235,8 @@ fn precondition_refuses_a_later_command_but_not_a_retry() {
 
     let precondition = Some(Precondition::of(&state, ADMIN, &"web".parse().unwrap()));
     let update = Command { precondition, ..Command::new(0, apply("web", &json!({"replicas": 2}))) };
-    for (index, id, is_applied) in [(10, "first", true), (11, "first", true), (12, "second", false)] {
+    for (index, id, is_applied) in [(10, "first", true), (11, "first", true), (12, "second", false)]
+    {
         let command = Command { request_id: Some(id.into()), ..update.clone() };
         assert_eq!(crate::apply(&mut state, index, &command).result.is_ok(), is_applied, "{index}");
     }
@@ -249,7 +271,8 @@ fn large_specs_are_refused_and_not_kept_in_replies() {
 
     let [first, second] = [(); 2].map(|()| {
         for _ in 0..50 {
-            run(&mut state, TENANT, Op::RestartWorkload { name: "large".parse().unwrap() }).unwrap();
+            run(&mut state, TENANT, Op::RestartWorkload { name: "large".parse().unwrap() })
+                .unwrap();
         }
         stored_bytes(state.tables())
     });
@@ -259,9 +282,13 @@ fn large_specs_are_refused_and_not_kept_in_replies() {
 #[test]
 fn recreated_namespace_has_no_old_events() {
     let mut state = with_team(permissive());
-    let has_event = |state: &State| state.events().iter().any(|event| event.object == "task/a-0.team");
-    let event =
-        Op::RecordEvent { object: "task/a-0.team".into(), reason: "Exec".into(), message: "sh".into() };
+    let has_event =
+        |state: &State| state.events().iter().any(|event| event.object == "task/a-0.team");
+    let event = Op::RecordEvent {
+        object: "task/a-0.team".into(),
+        reason: "Exec".into(),
+        message: "sh".into(),
+    };
     run(&mut state, ADMIN, event).unwrap();
     assert!(has_event(&state));
 

@@ -1,18 +1,21 @@
 //! Adopts the nodes' images and checkpoints.
 
-use super::Adoption;
-use crate::apply::checkpoints::checkpoint_of_file;
-use crate::outcome::Change;
+use std::collections::{BTreeMap, BTreeSet};
+
 use dray_model::assignment::{CheckpointAction, CheckpointAssignment, ImageAssignment};
 use dray_model::checkpoint::{CheckpointFile, CheckpointOrigin};
 use dray_model::image::{self, Image};
 use dray_model::{Checkpoint, CheckpointPhase, NodeName};
 use imbl::OrdMap;
-use std::collections::{BTreeMap, BTreeSet};
+
+use super::Adoption;
+use crate::apply::checkpoints::checkpoint_of_file;
+use crate::outcome::Change;
 
 impl<'a> Adoption<'a> {
     pub(super) fn adopt_images(&mut self) {
-        // By pinned reference. A node reports the images that it has beyond its assignment when it connects.
+        // By pinned reference. A node reports the images that it has beyond its assignment when it
+        // connects.
         let mut images: BTreeMap<String, Image> =
             self.old.images().values().map(|one| (one.pinned(), one.clone())).collect();
         for one in images.values_mut() {
@@ -41,10 +44,12 @@ impl<'a> Adoption<'a> {
         }
         let name = |(pinned, one): (String, Image)| {
             let tag = image::name(&pinned);
-            let reference = if tags.get(tag) == Some(&&*one.digest) { tag.to_owned() } else { pinned };
+            let reference =
+                if tags.get(tag) == Some(&&*one.digest) { tag.to_owned() } else { pinned };
             (reference.clone(), Image { reference, ..one })
         };
-        self.new.images = images.into_iter().filter(|(_, one)| !one.holders.is_empty()).map(name).collect();
+        self.new.images =
+            images.into_iter().filter(|(_, one)| !one.holders.is_empty()).map(name).collect();
         let digests = |all: &OrdMap<String, Image>| -> BTreeMap<_, _> {
             let tagged = all.values().filter(|one| !one.is_superseded());
             tagged.map(|one| (one.reference.clone(), one.digest.clone())).collect()
@@ -66,7 +71,8 @@ impl<'a> Adoption<'a> {
             let is_gone = match one.phase {
                 CheckpointPhase::Taking => self.ahead_nodes.contains(&one.node),
                 CheckpointPhase::Ready => {
-                    !one.holders.is_empty() && one.holders.iter().all(|node| self.ahead_nodes.contains(node))
+                    !one.holders.is_empty()
+                        && one.holders.iter().all(|node| self.ahead_nodes.contains(node))
                 }
                 CheckpointPhase::Failed => false,
             };
@@ -75,12 +81,23 @@ impl<'a> Adoption<'a> {
             }
         }
         let files = |all: &OrdMap<_, Checkpoint>| -> BTreeMap<_, _> {
-            all.values().filter_map(|one| Some((one.name.clone(), one.file.clone()?.digest))).collect()
+            all.values()
+                .filter_map(|one| Some((one.name.clone(), one.file.clone()?.digest)))
+                .collect()
         };
-        self.describe(Change::Checkpoint, &files(self.old.checkpoints()), &files(&self.new.checkpoints));
+        self.describe(
+            Change::Checkpoint,
+            &files(self.old.checkpoints()),
+            &files(&self.new.checkpoints),
+        );
     }
 
-    fn adopt_checkpoint(&mut self, node: &NodeName, assigned: &CheckpointAssignment, file: &CheckpointFile) {
+    fn adopt_checkpoint(
+        &mut self,
+        node: &NodeName,
+        assigned: &CheckpointAssignment,
+        file: &CheckpointFile,
+    ) {
         let known = self
             .new
             .checkpoints

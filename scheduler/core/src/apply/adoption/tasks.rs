@@ -1,17 +1,20 @@
 //! Decides which node owns each task.
 //!
-//! A migration that no node has seen committed is dropped. That is an abort: the target never ran the task.
+//! A migration that no node has seen committed is dropped. That is an abort: the target never ran
+//! the task.
 
-use super::{Adoption, COUNTER_MAX, rank};
-use crate::outcome::Change;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
 use dray_model::assignment::{Assignment, MigrationAssignment, TaskAssignment};
 use dray_model::ids::Epoch;
 use dray_model::migration::{MigrationStats, PhaseTime, Side};
 use dray_model::task::TaskStatus;
 use dray_model::{DesiredState, Migration, MigrationPhase, NodeName, Task, TaskId, TaskPhase};
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
-use std::sync::Arc;
+
+use super::{Adoption, COUNTER_MAX, rank};
+use crate::outcome::Change;
 
 /// Evidence that a node had the right to run a task.
 #[derive(Debug, Clone, Copy)]
@@ -27,54 +30,78 @@ impl<'a> Adoption<'a> {
     pub(super) fn choose_claims(&mut self) -> Claims<'a> {
         let mut all = Vec::new();
         for (node, report) in self.ahead.clone() {
-            let is_usable = |claim: &Claim<'_>| !self.is_late(report) || !self.reuses_revision(claim.task);
-            let (usable, conflicting): (Vec<_>, Vec<_>) = self.claims_in(node, report).partition(is_usable);
+            let is_usable =
+                |claim: &Claim<'_>| !self.is_late(report) || !self.reuses_revision(claim.task);
+            let (usable, conflicting): (Vec<_>, Vec<_>) =
+                self.claims_in(node, report).partition(is_usable);
             all.extend(usable);
             for Claim { node, task } in conflicting {
-                let change =
-                    format!("will be stopped on {node}: the cluster has another revision {}", task.revision);
+                let change = format!(
+                    "will be stopped on {node}: the cluster has another revision {}",
+                    task.revision
+                );
                 self.note(&Change::Task(task.task.clone()), change);
             }
         }
         let mut claims = Claims::new();
-        for claim in all.iter().filter(|claim| self.is_plausible(claim) && !self.is_outranked_by_log(claim)) {
+        for claim in
+            all.iter().filter(|claim| self.is_plausible(claim) && !self.is_outranked_by_log(claim))
+        {
             let best = claims.entry(&claim.task.task).or_insert(*claim);
             if claim.task.epoch > best.task.epoch {
                 *best = *claim;
             }
         }
-        // A node that was cut off may still have a deleted task whose IP was reused. The newer report comes first.
-        let mut ips: BTreeSet<_> =
-            self.new.nodes.values().map(|node| node.overlay_ip).chain(self.ips_in_use(&claims)).collect();
+        // A node that was cut off may still have a deleted task whose IP was reused. The newer
+        // report comes first.
+        let mut ips: BTreeSet<_> = self
+            .new
+            .nodes
+            .values()
+            .map(|node| node.overlay_ip)
+            .chain(self.ips_in_use(&claims))
+            .collect();
         let mut winners = Claims::new();
         for claim in all {
             let Some((id, best)) = claims.remove_entry(&claim.task.task) else { continue };
             if ips.insert(best.task.ip) && self.new.addresses.claim(best.task.ip) {
                 winners.insert(id, best);
             } else {
-                let change = format!("will be stopped on {}: its IP is invalid or taken", best.node);
+                let change =
+                    format!("will be stopped on {}: its IP is invalid or taken", best.node);
                 self.note(&Change::Task(id.clone()), change);
             }
         }
         winners
     }
 
-    /// A source may have heard of a commit that its target hasn't, so its report also speaks for the target.
-    fn claims_in(&self, node: &'a NodeName, report: &'a Assignment) -> impl Iterator<Item = Claim<'a>> {
+    /// A source may have heard of a commit that its target hasn't, so its report also speaks for
+    /// the target.
+    fn claims_in(
+        &self,
+        node: &'a NodeName,
+        report: &'a Assignment,
+    ) -> impl Iterator<Item = Claim<'a>> {
         let of_target = |sent: &'a MigrationAssignment| {
             let task = match self.reports.get(&sent.peer) {
-                Some(target) => &target.migrations.get(&sent.migration).filter(|own| own.peer == *node)?.task,
+                Some(target) => {
+                    &target.migrations.get(&sent.migration).filter(|own| own.peer == *node)?.task
+                }
                 None => &sent.task,
             };
             Some(Claim { node: &sent.peer, task })
         };
-        let sent =
-            committed(report).filter(|m| m.side == Side::Source && m.phase == MigrationPhase::Committed);
-        report.tasks.values().map(move |task| Claim { node, task }).chain(sent.filter_map(of_target))
+        let sent = committed(report)
+            .filter(|m| m.side == Side::Source && m.phase == MigrationPhase::Committed);
+        report
+            .tasks
+            .values()
+            .map(move |task| Claim { node, task })
+            .chain(sent.filter_map(of_target))
     }
 
-    /// The IPs of the unclaimed tasks on nodes that have seen later entries than all nodes that are ahead. That happens
-    /// when a node turns up after an earlier resume.
+    /// The IPs of the unclaimed tasks on nodes that have seen later entries than all nodes that are
+    /// ahead. That happens when a node turns up after an earlier resume.
     fn ips_in_use(&self, claims: &Claims<'a>) -> impl Iterator<Item = Ipv4Addr> {
         let newest = self.ahead.first().and_then(|(_, report)| rank(report));
         let later = self.reports.values().filter(move |report| rank(report) > newest);
@@ -91,10 +118,12 @@ impl<'a> Adoption<'a> {
     }
 
     fn is_plausible(&self, claim: &Claim<'_>) -> bool {
-        claim.task.epoch.0.max(claim.task.revision) <= COUNTER_MAX && self.new.nodes.contains_key(claim.node)
+        claim.task.epoch.0.max(claim.task.revision) <= COUNTER_MAX
+            && self.new.nodes.contains_key(claim.node)
     }
 
-    /// Whether the log has a later owner, who agrees. Without that, the entry may never have been committed.
+    /// Whether the log has a later owner, who agrees. Without that, the entry may never have been
+    /// committed.
     fn is_outranked_by_log(&self, claim: &Claim<'_>) -> bool {
         let later = self.old.task(&claim.task.task).filter(|task| task.epoch > claim.task.epoch);
         let confirmed = |task: &Task| {
@@ -144,7 +173,9 @@ impl<'a> Adoption<'a> {
             Some(_) => self.note(&Change::Task(id.clone()), format!("was placed on {node} again")),
             None => self.note(&Change::Task(id.clone()), format!("new, on {node}")),
         }
-        if assigned.desired == DesiredState::Stop && same.is_none_or(|old| old.desired == DesiredState::Run) {
+        if assigned.desired == DesiredState::Stop
+            && same.is_none_or(|old| old.desired == DesiredState::Run)
+        {
             self.note(&Change::Task(id.clone()), "was being stopped");
         }
         if self.has_missed_outcome(node, id) {
@@ -166,7 +197,10 @@ impl<'a> Adoption<'a> {
             observed: status(assigned, same, now_ms),
             migration: None,
             created_ms: old.map_or(now_ms, |old| old.created_ms),
-            restore: assigned.restore.clone().filter(|name| self.new.checkpoints.contains_key(name)),
+            restore: assigned
+                .restore
+                .clone()
+                .filter(|name| self.new.checkpoints.contains_key(name)),
             suspended: same.and_then(|old| old.suspended.clone()),
             paused: assigned.paused,
             migration_history: old.map(|old| old.migration_history).unwrap_or_default(),
@@ -176,22 +210,26 @@ impl<'a> Adoption<'a> {
         self.new.tasks.insert(id.clone(), task.into());
     }
 
-    /// Whether a node still waits for the outcome of a task's migration that its target has long finished with. It was
-    /// aborted, or else the task ran on the target and has been stopped since.
+    /// Whether a node still waits for the outcome of a task's migration that its target has long
+    /// finished with. It was aborted, or else the task ran on the target and has been stopped
+    /// since.
     fn has_missed_outcome(&self, node: &NodeName, id: &TaskId) -> bool {
         let Some(own) = self.reports.get(node) else { return false };
-        let mut open = own.migrations.values().filter(|m| m.side == Side::Source && m.task.task == *id);
+        let mut open =
+            own.migrations.values().filter(|m| m.side == Side::Source && m.task.task == *id);
         open.any(|m| {
             let target = self.reports.get(&m.peer).filter(|target| rank(target) > rank(own));
             target.is_some_and(|target| !target.migrations.contains_key(&m.migration))
         })
     }
 
-    /// Keeps the committed migrations that aren't finished, because a post-copy target still needs its source.
+    /// Keeps the committed migrations that aren't finished, because a post-copy target still needs
+    /// its source.
     pub(super) fn adopt_migrations(&mut self) {
         let now_ms = self.new.clock_ms;
-        let is_outdated =
-            |m: &&Migration| self.ahead_nodes.contains(&m.source) || self.ahead_nodes.contains(&m.target);
+        let is_outdated = |m: &&Migration| {
+            self.ahead_nodes.contains(&m.source) || self.ahead_nodes.contains(&m.target)
+        };
         let open = self.old.migrations().values().filter(|m| !m.phase.is_final());
         for mut migration in open.filter(is_outdated).cloned().collect::<Vec<_>>() {
             migration.advance(MigrationPhase::Cleaned, now_ms);
@@ -212,10 +250,14 @@ impl<'a> Adoption<'a> {
         let id = assigned.migration;
         let phase = assigned.phase;
         let (source, target) = sides(reporter, assigned);
-        let is_current =
-            |task: &&mut Task| task.node.as_ref() == Some(target) && task.epoch == assigned.task.epoch;
-        let task = self.new.tasks.get_mut(&assigned.task.task).map(Arc::make_mut).filter(is_current);
-        let Some(task) = task.filter(|_| id.0 <= COUNTER_MAX && self.new.nodes.contains_key(source)) else {
+        let is_current = |task: &&mut Task| {
+            task.node.as_ref() == Some(target) && task.epoch == assigned.task.epoch
+        };
+        let task =
+            self.new.tasks.get_mut(&assigned.task.task).map(Arc::make_mut).filter(is_current);
+        let Some(task) =
+            task.filter(|_| id.0 <= COUNTER_MAX && self.new.nodes.contains_key(source))
+        else {
             return;
         };
         task.migration = Some(id).filter(|_| phase == MigrationPhase::Committed);
@@ -240,26 +282,35 @@ impl<'a> Adoption<'a> {
 }
 
 fn committed(report: &Assignment) -> impl Iterator<Item = &MigrationAssignment> {
-    report.migrations.values().filter(|m| m.phase >= MigrationPhase::Committed && !m.phase.is_final())
+    report
+        .migrations
+        .values()
+        .filter(|m| m.phase >= MigrationPhase::Committed && !m.phase.is_final())
 }
 
 /// Returns the source and the target.
-fn sides<'a>(reporter: &'a NodeName, migration: &'a MigrationAssignment) -> (&'a NodeName, &'a NodeName) {
+fn sides<'a>(
+    reporter: &'a NodeName,
+    migration: &'a MigrationAssignment,
+) -> (&'a NodeName, &'a NodeName) {
     match migration.side {
         Side::Source => (reporter, &migration.peer),
         Side::Target => (&migration.peer, reporter),
     }
 }
 
-/// The status of a task until its node reports one. A running task must count as ready, or its service would drop it.
+/// The status of a task until its node reports one. A running task must count as ready, or its
+/// service would drop it.
 fn status(assigned: &TaskAssignment, same: Option<&Task>, now_ms: u64) -> TaskStatus {
-    let may_not_have_run = assigned.restore.is_some() || assigned.volumes.iter().any(|volume| !volume.used);
+    let may_not_have_run =
+        assigned.restore.is_some() || assigned.volumes.iter().any(|volume| !volume.used);
     let phase = match (assigned.finished, may_not_have_run) {
         (true, _) => TaskPhase::Exited,
         (false, true) => TaskPhase::Preparing,
         (false, false) => TaskPhase::Running,
     };
     let known = same.map(|task| task.observed.clone()).filter(|known| known.phase == phase);
-    let assumed = || TaskStatus { phase, last_transition_ms: now_ms, ..TaskStatus::pending(now_ms, "") };
+    let assumed =
+        || TaskStatus { phase, last_transition_ms: now_ms, ..TaskStatus::pending(now_ms, "") };
     TaskStatus { restarts: assigned.restarts, ..known.unwrap_or_else(assumed) }
 }

@@ -1,5 +1,14 @@
-//! Each test lets a cluster go on after a backup, and resumes the backup with the reports of its nodes. The simulation
-//! covers migrations and faults.
+//! Each test lets a cluster go on after a backup, and resumes the backup with the reports of its
+//! nodes. The simulation covers migrations and faults.
+
+use std::collections::BTreeMap;
+
+use dray_model::assignment::{Assignment, TaskReport, VolumeAction};
+use dray_model::ids::Epoch;
+use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
+use dray_model::volume::StoredVolume;
+use dray_model::{ClusterId, DesiredState, NodeName, TaskPhase};
+use serde_json::{Value, json};
 
 use crate::apply::plan_record_held_node;
 use crate::command::{ImportedImage, NodeReport, Op};
@@ -8,13 +17,6 @@ use crate::plan::{PlannerConfig, plan};
 use crate::refusal::Refusal;
 use crate::state::{ClusterIdentity, HeldNode, State};
 use crate::testing::{cluster, join, run};
-use dray_model::assignment::{Assignment, TaskReport, VolumeAction};
-use dray_model::ids::Epoch;
-use dray_model::secret::{PutMode, SealedValue, SecretId, SecretKind};
-use dray_model::volume::StoredVolume;
-use dray_model::{ClusterId, DesiredState, NodeName, TaskPhase};
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
 type Reports = BTreeMap<NodeName, HeldNode>;
 
@@ -44,11 +46,15 @@ fn submit(state: &mut State, op: Op) {
         }
         for task in state.tasks().clone().values() {
             let Some(node) = task.node.clone() else { continue };
-            let phase =
-                if task.desired == DesiredState::Run { TaskPhase::Running } else { TaskPhase::Stopped };
+            let phase = if task.desired == DesiredState::Run {
+                TaskPhase::Running
+            } else {
+                TaskPhase::Stopped
+            };
             let tasks = vec![TaskReport::new(task.id.clone(), task.epoch, phase, 1)];
             let session = state.session(&node).unwrap();
-            run(state, Op::Report(NodeReport { tasks, ..NodeReport::empty(node, session) })).unwrap();
+            run(state, Op::Report(NodeReport { tasks, ..NodeReport::empty(node, session) }))
+                .unwrap();
         }
     }
     let index = state.applied();
@@ -72,8 +78,11 @@ fn with_volume() -> Value {
 fn reports(state: &State) -> Reports {
     let report = |node: &dray_model::Node| {
         let stored = StoredVolume { size_bytes: 1, modified_ms: 1 };
-        let volumes =
-            state.volumes().on_node(&node.name).map(|volume| (volume.dir.clone(), stored)).collect();
+        let volumes = state
+            .volumes()
+            .on_node(&node.name)
+            .map(|volume| (volume.dir.clone(), stored))
+            .collect();
         let mut assignment = crate::assignment(state, &node.name);
         for image in assignment.images.values_mut() {
             image.holders.clear();
@@ -97,7 +106,11 @@ fn resume(backup: &mut State, reports: Reports) -> Result<String, Refusal> {
     resume_with(backup, reports, false)
 }
 
-fn resume_with(backup: &mut State, reports: Reports, ignore_missing_nodes: bool) -> Result<String, Refusal> {
+fn resume_with(
+    backup: &mut State,
+    reports: Reports,
+    ignore_missing_nodes: bool,
+) -> Result<String, Refusal> {
     record(backup, reports);
     let reply = run(backup, Op::ResumeCluster { ignore_missing_nodes, etag: None })?;
     let Reply::Resumed { differences, .. } = reply else { panic!("{reply:?}") };
@@ -120,7 +133,10 @@ fn nodes_get_the_assignments_that_they_have() {
 
     let mut some = reports(&live);
     some.remove(&node(2));
-    assert_eq!(resume(&mut backup.clone(), some), Err(Refusal::NodesMissing { nodes: "node-2".into() }));
+    assert_eq!(
+        resume(&mut backup.clone(), some),
+        Err(Refusal::NodesMissing { nodes: "node-2".into() })
+    );
     let differences = resume(&mut backup, reports(&live)).unwrap();
     for expected in [
         "node/node-3: new",
@@ -186,13 +202,20 @@ fn lost_secret_is_named() {
     let mut live = start();
     let mut backup = live.clone();
     let id = SecretId { kind: SecretKind::Secret, name: "shop".into() };
-    let values = [("password".into(), SealedValue { fingerprint: 5, ..SealedValue::default() })].into();
+    let values =
+        [("password".into(), SealedValue { fingerprint: 5, ..SealedValue::default() })].into();
     let mode = PutMode::Replace;
     let deferred = Default::default();
     let project = String::new();
     submit(
         &mut live,
-        Op::PutSecret(crate::command::SecretWrite { id: id.clone(), values, mode, deferred, project }),
+        Op::PutSecret(crate::command::SecretWrite {
+            id: id.clone(),
+            values,
+            mode,
+            deferred,
+            project,
+        }),
     );
     apply(
         &mut live,
@@ -201,8 +224,14 @@ fn lost_secret_is_named() {
         json!({"env": [{"name": "P", "value": "", "source": {"id": id, "key": "password"}}]}),
     );
     let differences = resume(&mut backup, reports(&live)).unwrap();
-    assert!(differences.contains("secret/shop: the value that web runs with is lost"), "{differences}");
-    assert!(differences.contains("workload/web: revision 1 has image app:1, secret/shop"), "{differences}");
+    assert!(
+        differences.contains("secret/shop: the value that web runs with is lost"),
+        "{differences}"
+    );
+    assert!(
+        differences.contains("workload/web: revision 1 has image app:1, secret/shop"),
+        "{differences}"
+    );
 }
 
 #[test]
@@ -213,7 +242,9 @@ fn implausible_claims_are_not_adopted() {
     let lies: [fn(&mut Assignment); 4] = [
         |one| one.tasks.values_mut().for_each(|task| task.epoch = Epoch(u64::MAX)),
         |one| one.tasks.values_mut().for_each(|task| task.ip = [192, 0, 2, 1].into()),
-        |one| one.tasks.values_mut().for_each(|task| task.ip = one.node.as_ref().unwrap().overlay_ip),
+        |one| {
+            one.tasks.values_mut().for_each(|task| task.ip = one.node.as_ref().unwrap().overlay_ip)
+        },
         |one| {
             one.workloads
                 .values_mut()
@@ -235,7 +266,12 @@ fn implausible_claims_are_not_adopted() {
 fn slot_of_a_missing_node_does_not_start_empty() {
     let mut live = start();
     let mut backup = live.clone();
-    apply(&mut live, "db", 2, json!({"volumes": [{"name": "data", "mountPath": "/data", "replicas": 2}]}));
+    apply(
+        &mut live,
+        "db",
+        2,
+        json!({"volumes": [{"name": "data", "mountPath": "/data", "replicas": 2}]}),
+    );
     let lost = live.volumes().on_node(&node(2)).next().unwrap();
     let mut reports = reports(&live);
     reports.remove(&node(2));
@@ -355,7 +391,8 @@ fn confirmation_is_for_the_reports_that_were_shown() {
     let report = reports.get_mut(&node(1)).unwrap();
     let replaced = (0..10).filter(|_| {
         report.assignment.position.as_mut().unwrap().index += 1;
-        plan_record_held_node(&state, &node(1), report.clone()).is_some_and(|op| run(&mut state, op).is_ok())
+        plan_record_held_node(&state, &node(1), report.clone())
+            .is_some_and(|op| run(&mut state, op).is_ok())
     });
     assert_eq!(replaced.count(), 4);
     assert_eq!(

@@ -1,16 +1,19 @@
 //! Decides which copy of each volume is current.
 //!
-//! A task's assignment names its volumes. For a volume that no task uses, only the nodes' disks are evidence. If that
-//! is ambiguous, the volume is marked missing, so that no task starts with stale or empty data.
+//! A task's assignment names its volumes. For a volume that no task uses, only the nodes' disks are
+//! evidence. If that is ambiguous, the volume is marked missing, so that no task starts with stale
+//! or empty data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dray_model::assignment::{Assignment, VolumeAction};
+use dray_model::volume::{PROJECT_LABEL, VolumeReplica};
+use dray_model::{Epoch, NodeName, TaskId, Volume, VolumeDir, VolumeId};
 
 use super::Adoption;
 use super::tasks::{Claim, Claims};
 use crate::apply::volume_expansion::expanded;
 use crate::outcome::Change;
-use dray_model::assignment::{Assignment, VolumeAction};
-use dray_model::volume::{PROJECT_LABEL, VolumeReplica};
-use dray_model::{Epoch, NodeName, TaskId, Volume, VolumeDir, VolumeId};
-use std::collections::{BTreeMap, BTreeSet};
 
 /// A directory on a node's disk that may be the current copy of a volume.
 #[derive(Debug, Clone, Copy)]
@@ -24,10 +27,13 @@ impl<'a> Adoption<'a> {
     pub(super) fn adopt_volumes(&mut self, claims: &Claims<'a>) {
         // The lost entries may have made a discarded directory the only current copy.
         self.new.volumes.discarded.clear();
-        let claimed: BTreeSet<_> =
-            claims.values().flat_map(|claim| claim.task.volumes.iter().map(|one| &one.dir)).collect();
+        let claimed: BTreeSet<_> = claims
+            .values()
+            .flat_map(|claim| claim.task.volumes.iter().map(|one| &one.dir))
+            .collect();
         let is_claimed = |id: &VolumeId| {
-            !id.is_detached() && claims.get(&id.task).is_some_and(|claim| claim.task.template.has_volumes())
+            !id.is_detached()
+                && claims.get(&id.task).is_some_and(|claim| claim.task.template.has_volumes())
         };
         for volume in self
             .old
@@ -47,8 +53,10 @@ impl<'a> Adoption<'a> {
             for (id, others) in self.unlisted_by_volume(&all) {
                 match (is_claimed(&id), others.first()) {
                     (false, _) => self.locate(id, &others, &all, is_complete),
-                    (true, Some(other)) => self
-                        .note(&Change::Volume(id), format!("{} has another copy, which is kept", other.node)),
+                    (true, Some(other)) => self.note(
+                        &Change::Volume(id),
+                        format!("{} has another copy, which is kept", other.node),
+                    ),
                     (true, None) => {}
                 }
             }
@@ -61,12 +69,19 @@ impl<'a> Adoption<'a> {
     }
 
     fn adopt_volumes_of(&mut self, Claim { node, task }: Claim<'a>) {
-        let project =
-            self.new.workloads.get(&task.task.workload).and_then(|one| one.labels.get(PROJECT_LABEL));
+        let project = self
+            .new
+            .workloads
+            .get(&task.task.workload)
+            .and_then(|one| one.labels.get(PROJECT_LABEL));
         for assigned in &task.volumes {
-            let Ok(id) = format!("{}/{}", task.task, assigned.name).parse::<VolumeId>() else { continue };
-            let mut volume =
-                self.moved(&id, Candidate { node, dir: &assigned.dir, size_bytes: assigned.size_bytes });
+            let Ok(id) = format!("{}/{}", task.task, assigned.name).parse::<VolumeId>() else {
+                continue;
+            };
+            let mut volume = self.moved(
+                &id,
+                Candidate { node, dir: &assigned.dir, size_bytes: assigned.size_bytes },
+            );
             volume.used |= assigned.used;
             volume.project = project.cloned();
             let mount = task.template.volumes().find(|mount| mount.name == assigned.name);
@@ -80,26 +95,36 @@ impl<'a> Adoption<'a> {
         let dir = to.dir.clone();
         let size_bytes = to.size_bytes;
         match self.old.volume(id).filter(|known| known.dir.lineage() == dir.lineage()).cloned() {
-            Some(known) if known.dir == dir => Volume { node, size_bytes, destination: None, ..known },
-            // It may have failed over to a replica, which starts a new history.
-            Some(known) => {
-                Volume { node, dir, size_bytes, destination: None, created_ms: self.new.clock_ms, ..known }
+            Some(known) if known.dir == dir => {
+                Volume { node, size_bytes, destination: None, ..known }
             }
+            // It may have failed over to a replica, which starts a new history.
+            Some(known) => Volume {
+                node,
+                dir,
+                size_bytes,
+                destination: None,
+                created_ms: self.new.clock_ms,
+                ..known
+            },
             None => Volume::new(id.clone(), node, dir, size_bytes, self.new.clock_ms),
         }
     }
 
-    /// Returns the directories on the nodes' disks, except replicas, garbage and incomplete migrations.
+    /// Returns the directories on the nodes' disks, except replicas, garbage and incomplete
+    /// migrations.
     fn candidates(&self) -> BTreeMap<&'a VolumeDir, Candidate<'a>> {
         let reports = self.old.identity().hold().into_iter().flat_map(|hold| &hold.reports);
         let records = || self.old.volumes().records().values();
         let replicas = records().flat_map(Volume::replicas).map(|replica| &replica.dir);
-        let copies: BTreeSet<_> =
-            replicas.chain(records().flat_map(|volume| &volume.bases).map(|base| &base.dir)).collect();
+        let copies: BTreeSet<_> = replicas
+            .chain(records().flat_map(|volume| &volume.bases).map(|base| &base.dir))
+            .collect();
         let mut all = BTreeMap::new();
         for (node, report) in reports.filter(|(node, _)| self.new.nodes.contains_key(*node)) {
-            let is_logged =
-                |dir| copies.contains(dir) || self.old.volumes().discarded_on(node).any(|one| one == dir);
+            let is_logged = |dir| {
+                copies.contains(dir) || self.old.volumes().discarded_on(node).any(|one| one == dir)
+            };
             for (dir, stored) in &report.volumes {
                 if !is_secondary(&report.assignment, dir)
                     && (self.ahead_nodes.contains(node) || !is_logged(dir))
@@ -118,10 +143,12 @@ impl<'a> Adoption<'a> {
     ) -> BTreeMap<VolumeId, Vec<Candidate<'a>>> {
         let records = &self.new.volumes.records;
         let listed: BTreeSet<_> = records.values().map(|one| &one.dir).collect();
-        let (detached, attached): (Vec<_>, Vec<_>) = records.values().partition(|one| one.id.is_detached());
+        let (detached, attached): (Vec<_>, Vec<_>) =
+            records.values().partition(|one| one.id.is_detached());
         let owners: BTreeMap<_, _> =
             detached.into_iter().chain(attached).map(|one| (one.dir.lineage(), &one.id)).collect();
-        let mut volumes: BTreeMap<_, Vec<_>> = records.keys().map(|id| (id.clone(), Vec::new())).collect();
+        let mut volumes: BTreeMap<_, Vec<_>> =
+            records.keys().map(|id| (id.clone(), Vec::new())).collect();
         for candidate in all.values().filter(|one| !listed.contains(one.dir)) {
             if let Some(id) = owners
                 .get(candidate.dir.lineage())
@@ -134,7 +161,8 @@ impl<'a> Adoption<'a> {
         volumes
     }
 
-    /// Decides about a volume that no adopted task uses. `is_complete` says that all nodes have reported.
+    /// Decides about a volume that no adopted task uses. `is_complete` says that all nodes have
+    /// reported.
     fn locate(
         &mut self,
         id: VolumeId,
@@ -143,14 +171,18 @@ impl<'a> Adoption<'a> {
         is_complete: bool,
     ) {
         let known = self.new.volumes.records.get(&id).cloned();
-        let is_there = |one: &Volume| all.contains_key(&one.dir) || !self.reports.contains_key(&one.node);
+        let is_there =
+            |one: &Volume| all.contains_key(&one.dir) || !self.reports.contains_key(&one.node);
         // The task of a node that isn't ahead still uses the copy that the log lists.
-        let is_in_use =
-            |one: &Volume| self.reports.get(&one.node).is_some_and(|report| is_mounted(report, &one.dir));
+        let is_in_use = |one: &Volume| {
+            self.reports.get(&one.node).is_some_and(|report| is_mounted(report, &one.dir))
+        };
         let has_task_left =
             !id.is_detached() && self.old.task(&id.task).is_some_and(|task| self.has_left(task));
         let (volume, change) = match (known, others) {
-            (Some(known), _) if is_in_use(&known) && self.new.tasks.contains_key(&id.task) => return,
+            (Some(known), _) if is_in_use(&known) && self.new.tasks.contains_key(&id.task) => {
+                return;
+            }
             // It never had data.
             (Some(known), [])
                 if !known.used && !is_there(&known) && self.ahead_nodes.contains(&known.node) =>
@@ -159,7 +191,8 @@ impl<'a> Adoption<'a> {
             }
             (Some(known), []) if has_task_left && !is_complete => (
                 missing(known),
-                "its task may have moved to a missing node; attach a found volume, or delete it".into(),
+                "its task may have moved to a missing node; attach a found volume, or delete it"
+                    .into(),
             ),
             (Some(known), []) if is_there(&known) || !known.used => return,
             (known, [only]) if is_complete && !known.as_ref().is_some_and(is_there) => {
@@ -179,8 +212,10 @@ impl<'a> Adoption<'a> {
     /// The volumes of a task must be on one node.
     fn keep_groups_together(&mut self) {
         let mut nodes = BTreeMap::new();
-        for volume in self.new.volumes.records.clone().values().filter(|one| !one.id.is_detached()) {
-            let node = nodes.entry(volume.id.task.clone()).or_insert_with(|| volume.node.clone()).clone();
+        for volume in self.new.volumes.records.clone().values().filter(|one| !one.id.is_detached())
+        {
+            let node =
+                nodes.entry(volume.id.task.clone()).or_insert_with(|| volume.node.clone()).clone();
             if node != volume.node {
                 self.note(
                     &Change::Volume(volume.id.clone()),
@@ -196,10 +231,12 @@ impl<'a> Adoption<'a> {
 
     /// A slot without a task and without volumes may have had both on a node that hasn't reported.
     fn guard_empty_slots(&mut self, claims: &Claims<'a>) {
-        let nodes: BTreeMap<_, _> = claims.iter().map(|(id, claim)| (&id.workload, claim.node)).collect();
+        let nodes: BTreeMap<_, _> =
+            claims.iter().map(|(id, claim)| (&id.workload, claim.node)).collect();
         for (name, node) in nodes {
             let Some(workload) = self.new.workloads.get(name).cloned() else { continue };
-            let tasks = workload.slots().into_iter().map(|slot| TaskId { workload: name.clone(), slot });
+            let tasks =
+                workload.slots().into_iter().map(|slot| TaskId { workload: name.clone(), slot });
             for task in tasks.filter(|task| !claims.contains_key(task)) {
                 let mounts = workload
                     .spec
@@ -240,22 +277,27 @@ impl<'a> Adoption<'a> {
         }
     }
 
-    /// Returns the replica that the volume's node sends to, or else the one in the log, if its node still treats it as
-    /// a replica. Any other copy may have become a primary, and becomes a found volume.
+    /// Returns the replica that the volume's node sends to, or else the one in the log, if its node
+    /// still treats it as a replica. Any other copy may have become a primary, and becomes a found
+    /// volume.
     fn replica_of(&self, volume: &Volume) -> Option<VolumeReplica> {
         let action = |node, dir| self.reports.get(node).and_then(|report| report.volumes.get(dir));
         let (node, dir) = match action(&volume.node, &volume.dir) {
             Some(VolumeAction::Send { node, replica_dir, .. }) => (node, replica_dir),
             Some(
-                VolumeAction::Keep { .. } | VolumeAction::Retain | VolumeAction::Base | VolumeAction::Discard,
+                VolumeAction::Keep { .. }
+                | VolumeAction::Retain
+                | VolumeAction::Base
+                | VolumeAction::Discard,
             )
             | None => volume.replica.as_ref().map(|one| (&one.node, &one.dir))?,
         };
-        let is_kept =
-            matches!(action(node, dir), Some(VolumeAction::Keep { from, .. }) if *from == volume.node);
-        let is_usable =
-            !volume.id.is_detached() && volume.dir != volume.dir.for_missing() && *node != volume.node;
-        // One that the log doesn't know counts as empty until its next snapshot. Lost entries may have let a task write.
+        let is_kept = matches!(action(node, dir), Some(VolumeAction::Keep { from, .. }) if *from == volume.node);
+        let is_usable = !volume.id.is_detached()
+            && volume.dir != volume.dir.for_missing()
+            && *node != volume.node;
+        // One that the log doesn't know counts as empty until its next snapshot. Lost entries may
+        // have let a task write.
         let at_ms = volume
             .replicas()
             .find(|known| known.node == *node && known.dir == *dir)
@@ -267,7 +309,8 @@ impl<'a> Adoption<'a> {
 
 /// Whether a node's assignment says that a directory isn't a volume's current copy.
 fn is_secondary(report: &Assignment, dir: &VolumeDir) -> bool {
-    let incoming = report.owned_and_incoming().flat_map(|task| &task.volumes).any(|one| one.dir == *dir);
+    let incoming =
+        report.owned_and_incoming().flat_map(|task| &task.volumes).any(|one| one.dir == *dir);
     (incoming && !is_mounted(report, dir))
         || report.volumes.get(dir).is_some_and(|action| !action.is_primary())
 }

@@ -1,9 +1,8 @@
 //! Rebuilds workloads from the settings and the templates in the nodes' assignments.
 
-use super::tasks::Claims;
-use super::{Adoption, COUNTER_MAX};
-use crate::apply::spec_diff::changed_fields;
-use crate::outcome::Change;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
 use dray_model::namespace::NamespaceSpec;
 use dray_model::object::{ObjectDefinition, ObjectSpec, StoredObject};
 use dray_model::spec::{Labels, Protocol, Template, WorkloadKind};
@@ -11,19 +10,26 @@ use dray_model::update::Rollout;
 use dray_model::validate::violations;
 use dray_model::workload::WorkloadSettings;
 use dray_model::{DesiredState, Task, TaskId, Workload, WorkloadName, image};
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+
+use super::tasks::Claims;
+use super::{Adoption, COUNTER_MAX};
+use crate::apply::spec_diff::changed_fields;
+use crate::outcome::Change;
 
 /// A workload's pinned templates, by revision.
 type Templates = BTreeMap<u64, Arc<Template>>;
 
 impl<'a> Adoption<'a> {
-    /// Stores the workloads of the claimed tasks. Returns the claims without those whose workload is invalid.
+    /// Stores the workloads of the claimed tasks. Returns the claims without those whose workload
+    /// is invalid.
     pub(super) fn adopt_workloads(&mut self, mut claims: Claims<'a>) -> Claims<'a> {
         let mut running: BTreeMap<&WorkloadName, Templates> = BTreeMap::new();
         for claim in claims.values() {
             let task = claim.task;
-            running.entry(&task.task.workload).or_default().insert(task.revision, task.template.clone());
+            running
+                .entry(&task.task.workload)
+                .or_default()
+                .insert(task.revision, task.template.clone());
         }
         let mut settings = self.newest_settings();
         for (name, templates) in running {
@@ -41,7 +47,12 @@ impl<'a> Adoption<'a> {
         claims
     }
 
-    fn adopt_workload(&mut self, name: &WorkloadName, settings: &WorkloadSettings, running: Templates) {
+    fn adopt_workload(
+        &mut self,
+        name: &WorkloadName,
+        settings: &WorkloadSettings,
+        running: Templates,
+    ) {
         let old = self.old.workload(name);
         let known = old.filter(|old| old.created_ms == settings.created_ms);
         let latest = running.keys().copied().max().unwrap_or_default();
@@ -52,8 +63,9 @@ impl<'a> Adoption<'a> {
         let is_updating = running.keys().any(|other| *other != revision);
         templates.extend(running.clone());
         let Some(pinned) = templates.get(&revision) else { return };
-        let same =
-            known.filter(|old| old.revision == revision && self.old.template(name, revision) == Some(pinned));
+        let same = known.filter(|old| {
+            old.revision == revision && self.old.template(name, revision) == Some(pinned)
+        });
         let template = same.map_or_else(|| unpinned(pinned), |old| old.spec.template.clone());
         let now_ms = self.new.clock_ms;
         let mut workload = Workload {
@@ -77,10 +89,15 @@ impl<'a> Adoption<'a> {
         };
         workload.revisions.retain(|other, _| *other <= revision);
         workload.runs.extend(settings.run.clone().map(|run| (revision, run)));
-        // A job's next run has reached no node. Going on with the earlier one would repeat its finished tasks.
-        if let Some(run) = workload.runs.get_mut(&revision).filter(|_| revision < settings.revision) {
+        // A job's next run has reached no node. Going on with the earlier one would repeat its
+        // finished tasks.
+        if let Some(run) = workload.runs.get_mut(&revision).filter(|_| revision < settings.revision)
+        {
             run.ended_ms.get_or_insert(now_ms);
-            self.note(&Change::Workload(name.clone()), "its latest run is lost; restart or apply it again");
+            self.note(
+                &Change::Workload(name.clone()),
+                "its latest run is lost; restart or apply it again",
+            );
         }
         if old != Some(&workload) {
             workload.etag = self.new.applied.to_string();
@@ -91,7 +108,8 @@ impl<'a> Adoption<'a> {
         self.new.workloads.insert(name.clone(), workload.into());
     }
 
-    /// Returns the newest settings of each reported workload. The log's are newer than those of an earlier generation.
+    /// Returns the newest settings of each reported workload. The log's are newer than those of an
+    /// earlier generation.
     fn newest_settings(&self) -> BTreeMap<&'a WorkloadName, WorkloadSettings> {
         let mut newest = BTreeMap::new();
         for (_, report) in &self.ahead {
@@ -106,13 +124,20 @@ impl<'a> Adoption<'a> {
     }
 
     /// A workload's name keeps its service IP, so only a new name takes the reported one.
-    fn service_ip(&mut self, name: &WorkloadName, settings: &WorkloadSettings) -> Option<std::net::Ipv4Addr> {
+    fn service_ip(
+        &mut self,
+        name: &WorkloadName,
+        settings: &WorkloadSettings,
+    ) -> Option<std::net::Ipv4Addr> {
         let reported = settings.service_ip?;
         self.old.workload(name).and_then(|old| old.service_ip).or_else(|| {
             let pool = &mut self.new.service_addresses;
             let is_free = !self.service_ips.contains(&reported);
-            let ip =
-                if is_free && pool.claim(reported) { reported } else { pool.allocate_for(name.as_str())? };
+            let ip = if is_free && pool.claim(reported) {
+                reported
+            } else {
+                pool.allocate_for(name.as_str())?
+            };
             self.service_ips.insert(ip);
             Some(ip)
         })
@@ -148,7 +173,10 @@ impl<'a> Adoption<'a> {
         {
             self.note(
                 &object,
-                format!("its update is paused; `clusterctl rollout resume {:#}` continues it", new.name),
+                format!(
+                    "its update is paused; `clusterctl rollout resume {:#}` continues it",
+                    new.name
+                ),
             );
         }
         if let Some(request) = &new.spec.floating_ip
@@ -160,8 +188,10 @@ impl<'a> Adoption<'a> {
             );
         }
         for source in running.values().flat_map(|template| template.sources()) {
-            let stored =
-                self.old.secret(&source.id).and_then(|secret| source.fingerprint(secret.version(source)?));
+            let stored = self
+                .old
+                .secret(&source.id)
+                .and_then(|secret| source.fingerprint(secret.version(source)?));
             // The leader writes the ingress's routes again.
             if stored != source.pin && source.id.name != dray_model::ingress::ROUTES_SECRET {
                 let change = format!(
@@ -180,11 +210,16 @@ impl<'a> Adoption<'a> {
         }
         let placed = |task: &Arc<Task>| task.node.as_ref().map(|_| task.id.workload.clone());
         let running: BTreeSet<WorkloadName> = self.new.tasks.values().filter_map(placed).collect();
-        let gone: BTreeSet<WorkloadName> = &self.old.tasks().values().filter_map(placed).collect() - &running;
-        let in_use =
-            running.iter().filter_map(|name| self.new.workloads.get(name)).flat_map(|one| published(one));
+        let gone: BTreeSet<WorkloadName> =
+            &self.old.tasks().values().filter_map(placed).collect() - &running;
+        let in_use = running
+            .iter()
+            .filter_map(|name| self.new.workloads.get(name))
+            .flat_map(|one| published(one));
         let ports: BTreeSet<_> = in_use.collect();
-        for mut workload in self.new.workloads.values().map(|one| Workload::clone(one)).collect::<Vec<_>>() {
+        for mut workload in
+            self.new.workloads.values().map(|one| Workload::clone(one)).collect::<Vec<_>>()
+        {
             if gone.contains(&workload.name) && !workload.deleting {
                 let change = retire(&mut workload, &ports);
                 workload.etag = self.new.applied.to_string();
@@ -203,13 +238,19 @@ impl<'a> Adoption<'a> {
             let tasks = self.new.tasks.range(TaskId::all_of(&workload.name));
             let used: BTreeSet<u64> = tasks.map(|(_, task)| task.revision).collect();
             if let Some(templates) = self.new.templates.get_mut(&workload.name) {
-                templates.retain(|revision, _| *revision <= workload.revision || used.contains(revision));
+                templates.retain(|revision, _| {
+                    *revision <= workload.revision || used.contains(revision)
+                });
             }
             self.new.workloads.insert(workload.name.clone(), workload.into());
         }
-        for (id, claim) in claims.iter().filter(|(_, claim)| claim.task.desired == DesiredState::Run) {
+        for (id, claim) in
+            claims.iter().filter(|(_, claim)| claim.task.desired == DesiredState::Run)
+        {
             let workload = self.new.workloads.get_mut(&id.workload).map(Arc::make_mut);
-            if let Some(daemon) = workload.filter(|workload| workload.spec.kind == WorkloadKind::Daemon) {
+            if let Some(daemon) =
+                workload.filter(|workload| workload.spec.kind == WorkloadKind::Daemon)
+            {
                 daemon.daemon_slots.retain(|_, node| node != claim.node);
                 daemon.daemon_slots.insert(id.slot, claim.node.clone());
             }
@@ -223,13 +264,18 @@ fn check(
     settings: Option<WorkloadSettings>,
     templates: &Templates,
 ) -> Result<WorkloadSettings, String> {
-    let settings =
-        settings.filter(|one| one.revision <= COUNTER_MAX).ok_or("no node reports valid settings")?;
+    let settings = settings
+        .filter(|one| one.revision <= COUNTER_MAX)
+        .ok_or("no node reports valid settings")?;
     for (age, template) in templates.values().rev().enumerate() {
-        let found =
-            violations(name.as_str(), &settings.labels, &settings.spec.with_template(unpinned(template)));
+        let found = violations(
+            name.as_str(),
+            &settings.labels,
+            &settings.spec.with_template(unpinned(template)),
+        );
         // The settings need not fit an older revision's template.
-        if let Some(violation) = found.iter().find(|one| age == 0 || one.field.contains("template")) {
+        if let Some(violation) = found.iter().find(|one| age == 0 || one.field.contains("template"))
+        {
             return Err(format!("{}: {}", violation.field, violation.problem));
         }
     }
@@ -257,7 +303,10 @@ fn retire(workload: &mut Workload, ports_in_use: &BTreeSet<(Protocol, u16)>) -> 
             workload.runs.retain(|_, run| run.ended_ms.is_some());
             "suspended"
         }
-        (WorkloadKind::Service | WorkloadKind::Cron | WorkloadKind::Job | WorkloadKind::Daemon, _) => {
+        (
+            WorkloadKind::Service | WorkloadKind::Cron | WorkloadKind::Job | WorkloadKind::Daemon,
+            _,
+        ) => {
             workload.deleting = true;
             "deleted, except for its volumes"
         }

@@ -1,13 +1,15 @@
 //! Decides whether a workload won't become ready unless somebody intervenes.
 
+use std::time::Duration;
+
+use dray_model::{Condition, Task, TaskPhase, Workload};
+
 use super::{WorkloadView, describe_failure, revision_failure};
 use crate::conditions::{READY, task};
 use crate::place::waiting::pending_reason;
-use dray_model::{Condition, Task, TaskPhase, Workload};
-use std::time::Duration;
 
-/// Number of restarts after which a task counts as crash-looping. Some are tolerated, because the task may
-/// depend on another one that is still starting.
+/// Number of restarts after which a task counts as crash-looping. Some are tolerated, because the
+/// task may depend on another one that is still starting.
 const CRASH_LOOP_RESTARTS: u32 = 4;
 
 /// How long a task may keep failing to start. The cause may be transient.
@@ -23,8 +25,9 @@ impl WorkloadView<'_> {
         if workload.spec.kind.is_job() {
             return failed_run(workload).or_else(|| self.suspended_task());
         }
-        let stopped =
-            paused_rollout(workload).or_else(|| self.suspended_task()).or_else(|| self.exited_task());
+        let stopped = paused_rollout(workload)
+            .or_else(|| self.suspended_task())
+            .or_else(|| self.exited_task());
         // The planner judges whether the tasks of a rollout start.
         if workload.rollout.is_some() {
             return stopped;
@@ -60,8 +63,10 @@ impl WorkloadView<'_> {
     /// Whether a task is running but unready because one of its containers is waiting to restart.
     fn has_crashed_sidecar(&self, task: &Task) -> bool {
         let Some(template) = self.state.template_of(task) else { return false };
-        let is_init = |name: &str| template.containers.iter().any(|one| one.is_init && one.name == name);
-        let mut down = task.observed.containers.iter().filter(|one| !one.running && one.last_exit.is_some());
+        let is_init =
+            |name: &str| template.containers.iter().any(|one| one.is_init && one.name == name);
+        let mut down =
+            task.observed.containers.iter().filter(|one| !one.running && one.last_exit.is_some());
         task.observed.phase == TaskPhase::Running
             && task.observed.unready
             && down.any(|one| !is_init(&one.name))
@@ -69,7 +74,8 @@ impl WorkloadView<'_> {
 
     fn start_failure(&self) -> Option<Condition> {
         let Task { id, observed, .. } = self.updated_tasks().find(|task| {
-            task.observed.phase == TaskPhase::Failed && self.unchanged_for(task) >= TASK_START_TIMEOUT
+            task.observed.phase == TaskPhase::Failed
+                && self.unchanged_for(task) >= TASK_START_TIMEOUT
         })?;
         Some(Condition::failed(
             READY,
@@ -78,11 +84,11 @@ impl WorkloadView<'_> {
         ))
     }
 
-    /// Fails a workload that has an unready task, and whose tasks haven't changed within its progress
-    /// deadline.
+    /// Fails a workload that has an unready task, and whose tasks haven't changed within its
+    /// progress deadline.
     ///
-    /// Scaling, restoring and freeing capacity leave no timestamp until the planner acts on them. A task that
-    /// is about to be created, restored or placed therefore counts as progress.
+    /// Scaling, restoring and freeing capacity leave no timestamp until the planner acts on them. A
+    /// task that is about to be created, restored or placed therefore counts as progress.
     fn missed_deadline(&self) -> Option<Condition> {
         let deadline = self.workload.spec.update.progress_deadline;
         if self.tasks.len() < self.wanted()
@@ -91,17 +97,19 @@ impl WorkloadView<'_> {
         {
             return None;
         }
-        let stuck = self.tasks.iter().find(|task| !task.observed.is_ready() && task.restore.is_none())?;
+        let stuck =
+            self.tasks.iter().find(|task| !task.observed.is_ready() && task.restore.is_none())?;
         if self.state.is_waiting(stuck) && pending_reason(self.state, stuck).is_none() {
             return None;
         }
         let within = humantime::format_duration(deadline);
-        let message = format!("{}; not ready within {within} (`update.progressDeadline`)", self.progress());
+        let message =
+            format!("{}; not ready within {within} (`update.progressDeadline`)", self.progress());
         Some(Condition::failed(READY, "ProgressDeadlineExceeded", message))
     }
 
-    /// Returns the time since a task's last transition, its creation, or the creation of the workload's
-    /// current revision, whichever is latest.
+    /// Returns the time since a task's last transition, its creation, or the creation of the
+    /// workload's current revision, whichever is latest.
     fn unchanged_for(&self, task: &Task) -> Duration {
         let revision = self.workload.revisions.get(&self.workload.revision);
         let revised_ms = revision.map_or(self.workload.created_ms, |known| known.created_ms);
@@ -114,8 +122,8 @@ fn failed_run(workload: &Workload) -> Option<Condition> {
     Some(Condition::failed(READY, "RunFailed", format!("run {} failed{why}", workload.revision)))
 }
 
-/// Fails a workload whose rollout a user or a task failure has paused. A revision keeps its recorded failure
-/// after its rollout is resumed, so the failure alone decides nothing.
+/// Fails a workload whose rollout a user or a task failure has paused. A revision keeps its
+/// recorded failure after its rollout is resumed, so the failure alone decides nothing.
 fn paused_rollout(workload: &Workload) -> Option<Condition> {
     let Workload { name, revision, rollout, .. } = workload;
     rollout.filter(|rollout| rollout.paused)?;
@@ -128,7 +136,8 @@ fn paused_rollout(workload: &Workload) -> Option<Condition> {
         ));
     };
     let undo = format!("`clusterctl rollout undo {name:#}` to roll back");
-    let message = format!("revision {revision} failed; the rollout is halted. Run {undo}, or {resume}{why}");
+    let message =
+        format!("revision {revision} failed; the rollout is halted. Run {undo}, or {resume}{why}");
     Some(Condition::failed(READY, "RolloutFailed", message))
 }
 

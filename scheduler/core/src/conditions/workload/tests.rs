@@ -1,12 +1,16 @@
-//! Tables for a service's `Ready` condition. The golden script `conditions.txt` covers jobs and rollbacks.
+//! Tables for a service's `Ready` condition. The golden script `conditions.txt` covers jobs and
+//! rollbacks.
+
+use dray_model::TaskPhase::{
+    self, BackOff, Exited, Failed, Pending, Preparing, Running, Stopped, Stopping,
+};
+use dray_model::task::{ContainerStatus, Exit};
+use dray_model::update::{Revision, Rollout};
+use dray_model::{TaskId, WorkloadName, WorkloadSpec};
 
 use super::*;
 use crate::command::{ImportedImage, Op};
 use crate::testing::{cluster, run};
-use dray_model::TaskPhase::{self, BackOff, Exited, Failed, Pending, Preparing, Running, Stopped, Stopping};
-use dray_model::task::{ContainerStatus, Exit};
-use dray_model::update::{Revision, Rollout};
-use dray_model::{TaskId, WorkloadName, WorkloadSpec};
 
 const EXIT: Exit = Exit { code: 3, signal: 0, oom_killed: false, node_oom: false, at_ms: 0 };
 
@@ -18,8 +22,8 @@ fn id(slot: u32) -> TaskId {
     TaskId { workload: name(), slot }
 }
 
-/// Builds a cluster whose workload wants two tasks at revision 2, and has tasks of the given revisions and
-/// phases.
+/// Builds a cluster whose workload wants two tasks at revision 2, and has tasks of the given
+/// revisions and phases.
 fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     let mut state = cluster(1);
     let node: dray_model::NodeName = "node-1".parse().unwrap();
@@ -27,7 +31,13 @@ fn with_tasks(tasks: &[(u64, TaskPhase)]) -> State {
     let digest = "sha256:a".into();
     run(
         &mut state,
-        Op::ImportImage(ImportedImage { node: node.clone(), reference, digest, size_bytes: 1, charge: None }),
+        Op::ImportImage(ImportedImage {
+            node: node.clone(),
+            reference,
+            digest,
+            size_bytes: 1,
+            charge: None,
+        }),
     )
     .unwrap();
     let containers = serde_json::json!([{"name": "main", "image": "web:1"}]);
@@ -59,7 +69,8 @@ fn rollout(paused: bool) -> Option<Rollout> {
     Some(Rollout { from: Some(1), since_ms: 0, paused, surge: 0 })
 }
 
-/// Checks that the `Ready` condition, `seconds` after the last write, starts like `false Reason: message`.
+/// Checks that the `Ready` condition, `seconds` after the last write, starts like
+/// `false Reason: message`.
 #[track_caller]
 fn check(state: &State, seconds: u64, expected: &str) {
     let now_ms = state.clock_ms() + seconds * 1000;
@@ -82,7 +93,11 @@ fn readiness_follows_tasks_and_time() {
         (vec![new, new], 4, "false Stabilizing: started; checking that it stays ready"),
         (vec![new, new], 5, "true AllReady: 2 of 2 ready"),
         (vec![new, new], 600, "true AllReady"),
-        (vec![new, (2, Exited)], 0, "failed Exited: task/web-1 exited with code 3 and will not be restarted"),
+        (
+            vec![new, (2, Exited)],
+            0,
+            "failed Exited: task/web-1 exited with code 3 and will not be restarted",
+        ),
         (vec![new, (1, Exited)], 0, "false TasksNotReady"),
         (vec![new, (2, Failed)], 29, "false TasksNotReady"),
         (vec![new, (2, Failed)], 30, "failed StartFailed: task/web-1 failed to start: "),
@@ -122,8 +137,12 @@ fn crash_loop_fails_outside_of_a_rollout() {
         ((2, BackOff), 4, rollout(false), "false RollingOut: 0 of 2 updated"),
     ] {
         let mut state = with_tasks(&[task]);
-        let sidecar =
-            ContainerStatus { name: "side".into(), running: false, ready: false, last_exit: Some(EXIT) };
+        let sidecar = ContainerStatus {
+            name: "side".into(),
+            running: false,
+            ready: false,
+            last_exit: Some(EXIT),
+        };
         state.edit_task(&id(0), |task| {
             task.observed.restarts = restarts;
             task.observed.unready = true;
@@ -136,13 +155,18 @@ fn crash_loop_fails_outside_of_a_rollout() {
 
 #[test]
 fn paused_rollout_fails_until_it_is_resumed() {
-    let failure = TaskFailure { task: id(1), reason: "exited".into(), last_logs: "no config\nbye".into() };
+    let failure =
+        TaskFailure { task: id(1), reason: "exited".into(), last_logs: "no config\nbye".into() };
     let halted = "failed RolloutFailed: revision 2 failed; the rollout is halted. Run `clusterctl rollout undo web.default` to \
         roll back, or `clusterctl rollout resume web.default` to continue\ntask/web-1: exited\n  | no config\n  | bye";
     for (rollout, failure, expected) in [
         (rollout(true), None, "failed RolloutPaused: the rollout is paused"),
         (rollout(true), Some(&failure), halted),
-        (rollout(false), Some(&failure), "false RollingOut: 2 of 2 updated; waiting for the last task"),
+        (
+            rollout(false),
+            Some(&failure),
+            "false RollingOut: 2 of 2 updated; waiting for the last task",
+        ),
         (None, Some(&failure), "true AllReady"),
     ] {
         let mut state = with_tasks(&[(2, Running), (2, Running)]);

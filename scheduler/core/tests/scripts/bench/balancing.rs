@@ -1,14 +1,18 @@
 //! Script commands for load, placement rules and the balancer.
 
-use super::{Bench, ScriptArgs, name};
-use crate::show;
+use std::collections::BTreeMap;
+
 use dray_model::placement::{CountedResources, NodeAffinity, TopologySpread};
 use dray_model::usage::{NodeUsage, REPORT_INTERVAL_MS, TaskUsage};
 use dray_model::{CpuMillis, MemoryBytes, NodeName, TaskId, WorkloadSpec};
 use dray_scheduler_core::Op;
-use dray_scheduler_core::balance::{Balancer, RebalanceTrigger, balance, explain_node, explain_task};
+use dray_scheduler_core::balance::{
+    Balancer, RebalanceTrigger, balance, explain_node, explain_task,
+};
 use dray_scheduler_core::load::Metrics;
-use std::collections::BTreeMap;
+
+use super::{Bench, ScriptArgs, name};
+use crate::show;
 
 /// Simulated task usage, and the leader's metrics and balancer state.
 #[derive(Default)]
@@ -34,11 +38,12 @@ impl Bench {
         let loads = self.measured.metrics.loads(&self.state, self.now_ms);
         let listed = |key| args.key(key).into_iter().map(String::from).collect();
         match args.at(0) {
-            "use" => self
-                .measured
-                .usage
-                .extend(args.positional[1..].iter().map(|task| (task.parse().unwrap(), usage(args)))),
-            "measure" => self.measure(args.at(1).parse().unwrap(), args.key("except").map(name).as_ref()),
+            "use" => self.measured.usage.extend(
+                args.positional[1..].iter().map(|task| (task.parse().unwrap(), usage(args))),
+            ),
+            "measure" => {
+                self.measure(args.at(1).parse().unwrap(), args.key("except").map(name).as_ref())
+            }
             "finish" => self.finish(),
             "taint" => {
                 return self.apply_and_show(Op::TaintNode {
@@ -57,17 +62,27 @@ impl Bench {
                     &loads,
                     self.now_ms,
                 );
-                return ops.into_iter().map(|op| (show::op(&op), self.apply(None, op).unwrap()).0).collect();
+                return ops
+                    .into_iter()
+                    .map(|op| (show::op(&op), self.apply(None, op).unwrap()).0)
+                    .collect();
             }
             "rebalance" => {
                 let trigger = RebalanceTrigger::User(
                     args.positional.get(1).map_or(10, |number| number.parse().unwrap()),
                 );
                 let plan = balance(&self.state, &loads, self.now_ms, trigger);
-                let moving = plan.migrations.iter().map(|one| format!("moving {}: {}", one.task, one.reason));
-                let message: Vec<_> = moving.chain(plan.blocked.iter().map(show::blocked_task)).collect();
-                return [self.apply_and_show(Op::Rebalance { trigger, chosen: plan.migrations }), message]
-                    .concat();
+                let moving = plan
+                    .migrations
+                    .iter()
+                    .map(|one| format!("moving {}: {}", one.task, one.reason));
+                let message: Vec<_> =
+                    moving.chain(plan.blocked.iter().map(show::blocked_task)).collect();
+                return [
+                    self.apply_and_show(Op::Rebalance { trigger, chosen: plan.migrations }),
+                    message,
+                ]
+                .concat();
             }
             _why => {
                 let all = match self.state.node(&name(args.at(1))) {
@@ -94,10 +109,9 @@ impl Bench {
         for _ in 0..seconds * 1000 / REPORT_INTERVAL_MS {
             self.now_ms += REPORT_INTERVAL_MS;
             for node in self.state.nodes().values().filter(|node| Some(&node.name) != except) {
-                let tasks = self
-                    .state
-                    .tasks_on(&node.name)
-                    .map(|task| (task.id.clone(), usage.get(&task.id).copied().unwrap_or_default()));
+                let tasks = self.state.tasks_on(&node.name).map(|task| {
+                    (task.id.clone(), usage.get(&task.id).copied().unwrap_or_default())
+                });
                 let report = NodeUsage { tasks: tasks.collect(), ..NodeUsage::default() };
                 metrics.record(&self.state, node, (report, Default::default()), self.now_ms);
             }
@@ -150,7 +164,8 @@ pub(super) fn with_rules(mut spec: WorkloadSpec, args: &ScriptArgs<'_>) -> Workl
     let names = |key| args.key(key).into_iter().map(|name| name.parse().unwrap()).collect();
     let rules = [(selector("require"), None), (None, selector("prefer"))]
         .map(|(require, prefer)| NodeAffinity { require, prefer });
-    template.affinity.nodes = rules.into_iter().filter(|rule| *rule != NodeAffinity::default()).collect();
+    template.affinity.nodes =
+        rules.into_iter().filter(|rule| *rule != NodeAffinity::default()).collect();
     template.affinity.with = names("with");
     template.affinity.away_from = names("away");
     template.topology_spread.extend(
@@ -162,11 +177,12 @@ pub(super) fn with_rules(mut spec: WorkloadSpec, args: &ScriptArgs<'_>) -> Workl
     spec.priority = args.key("priority").map_or(0, |number| number.parse().unwrap());
     spec.migration.automatic = args.key("automatic").is_none();
     let target = args.key("target").unwrap_or("500m");
-    spec.autoscaling = args.key("autoscale").and_then(|range| range.split_once('-')).map(|(min, max)| {
-        serde_json::from_str(&format!(
-            r#"{{"minReplicas": {min}, "maxReplicas": {max}, "targetCpu": "{target}"}}"#
-        ))
-        .unwrap()
-    });
+    spec.autoscaling =
+        args.key("autoscale").and_then(|range| range.split_once('-')).map(|(min, max)| {
+            serde_json::from_str(&format!(
+                r#"{{"minReplicas": {min}, "maxReplicas": {max}, "targetCpu": "{target}"}}"#
+            ))
+            .unwrap()
+        });
     spec
 }

@@ -1,14 +1,16 @@
 //! The script commands for a rolling maintenance.
 
-use super::{Bench, ScriptArgs};
-use crate::show;
+use std::time::Duration;
+
 use dray_model::maintenance::{MachineCommand, MaintenancePhase, MaintenanceSpec};
 use dray_scheduler_core::Op;
 use dray_scheduler_core::command::MaintenanceChange;
 use dray_scheduler_core::maintenance::{
     AgentAnswer, MaintenanceAction, Observation, decide, order, question,
 };
-use std::time::Duration;
+
+use super::{Bench, ScriptArgs};
+use crate::show;
 
 impl Bench {
     /// ```text
@@ -34,14 +36,18 @@ impl Bench {
             (_, Some("resume")) => Some(MaintenanceChange::Resume),
             _ => Some(MaintenanceChange::Cancel),
         };
-        let mut printed =
-            change.map(|change| show::result(&self.apply(None, Op::Maintain(change)))).unwrap_or_default();
+        let mut printed = change
+            .map(|change| show::result(&self.apply(None, Op::Maintain(change))))
+            .unwrap_or_default();
         printed.extend(self.state.maintenance().map(|now| {
-            let node = now.current().map(|node| format!(" {node} {:?}", now.step)).unwrap_or_default();
+            let node =
+                now.current().map(|node| format!(" {node} {:?}", now.step)).unwrap_or_default();
             let asks = question(&self.state, now, &Observation::default())
                 .filter(|_| now.phase == MaintenancePhase::Running);
             let asks = asks.map(|asked| format!(", asks {asked:?}")).unwrap_or_default();
-            format!("{:?}{node}{asks}: {}", now.phase, now.message).trim_end_matches(": ").to_owned()
+            format!("{:?}{node}{asks}: {}", now.phase, now.message)
+                .trim_end_matches(": ")
+                .to_owned()
         }));
         printed
     }
@@ -52,8 +58,14 @@ impl Bench {
             "busy" => AgentAnswer::Busy("busy".into()),
             _ => AgentAnswer::Failed("exit 1".into()),
         });
-        let running = self.state.maintenance().filter(|now| now.phase == MaintenancePhase::Running)?;
-        match decide(&self.state, running, &Observation { answer, ..Default::default() }, self.now_ms)? {
+        let running =
+            self.state.maintenance().filter(|now| now.phase == MaintenancePhase::Running)?;
+        match decide(
+            &self.state,
+            running,
+            &Observation { answer, ..Default::default() },
+            self.now_ms,
+        )? {
             MaintenanceAction::Propose(change) => Some(change),
             MaintenanceAction::TransferLeadership(_) => None,
         }

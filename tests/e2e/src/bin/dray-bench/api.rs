@@ -1,21 +1,24 @@
-//! Benchmarks the API as a remote client uses it: over TCP with mutual TLS, from the local cluster's client machine.
+//! Benchmarks the API as a remote client uses it: over TCP with mutual TLS, from the local
+//! cluster's client machine.
 
 mod connection;
 mod throughput;
 mod watchers;
 
-use crate::migrations::BenchPlan;
-use crate::report::BenchReport;
-use crate::scale::{HollowCluster, TASKS_PER_NODE};
+use std::collections::BTreeSet;
+
 use anyhow::{Result, anyhow, ensure};
 use connection::{Servers, apply_request, timed};
 use dray_e2e::client::enter_netns;
 use dray_local::{Member, Role};
 use dray_proto::v1 as wire;
-use std::collections::BTreeSet;
 use tonic::transport::Channel;
 use wire::task_service_client::TaskServiceClient;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use crate::migrations::BenchPlan;
+use crate::report::BenchReport;
+use crate::scale::{HollowCluster, TASKS_PER_NODE};
 
 /// Number of tasks in the large cluster.
 const TASKS: u32 = 50_000;
@@ -37,7 +40,11 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
 
 fn measure_small_cluster(report: &mut BenchReport) -> Result<()> {
     as_client(&HollowCluster::new(1)?, async |cluster, schedulers| {
-        report.add_percentiles("api.dry_run.empty", &time_dry_runs(schedulers.connect(0)?).await?, &[]);
+        report.add_percentiles(
+            "api.dry_run.empty",
+            &time_dry_runs(schedulers.connect(0)?).await?,
+            &[],
+        );
         watchers::measure(cluster, schedulers, report).await?;
         throughput::measure(schedulers, report).await
     })
@@ -48,7 +55,11 @@ fn measure_large_cluster(report: &mut BenchReport) -> Result<()> {
     large.run_tasks(TASKS)?;
     as_client(&large, async |_, schedulers| {
         let channel = schedulers.connect(0)?;
-        report.add_percentiles(&format!("api.dry_run.{TASKS}"), &time_dry_runs(channel.clone()).await?, &[]);
+        report.add_percentiles(
+            &format!("api.dry_run.{TASKS}"),
+            &time_dry_runs(channel.clone()).await?,
+            &[],
+        );
         for page_size in PAGE_SIZES {
             let mut took = Vec::new();
             for _ in 0..LISTS {
@@ -60,13 +71,15 @@ fn measure_large_cluster(report: &mut BenchReport) -> Result<()> {
     })
 }
 
-/// Runs `body` on one thread in the client machine's network namespace, which its child processes inherit.
+/// Runs `body` on one thread in the client machine's network namespace, which its child processes
+/// inherit.
 fn as_client(
     cluster: &HollowCluster,
     body: impl AsyncFnOnce(&HollowCluster, &Servers) -> Result<()> + Send,
 ) -> Result<()> {
     let layout = cluster.layout()?;
-    let addresses = (1..=layout.schedulers).map(|number| Member::scheduler(number).listen().to_string());
+    let addresses =
+        (1..=layout.schedulers).map(|number| Member::scheduler(number).listen().to_string());
     let schedulers = Servers::new(&layout.dir.join("admin"), addresses.collect())?;
     let run = || {
         enter_netns(&layout.netns(Member { role: Role::Client, number: 1 }))?;
@@ -83,14 +96,16 @@ async fn time_dry_runs(channel: Channel) -> Result<Vec<f64>> {
     let mut client = WorkloadServiceClient::new(channel);
     let mut took = Vec::new();
     for version in 0..=DRY_RUNS {
-        let request = wire::ApplyWorkloadRequest { validate_only: true, ..apply_request("dry", 1, version) };
+        let request =
+            wire::ApplyWorkloadRequest { validate_only: true, ..apply_request("dry", 1, version) };
         took.push(timed(async { Ok(client.apply_workload(request).await?) }).await?);
     }
     // The first call also connects.
     Ok(took.split_off(1))
 }
 
-/// Lists all tasks with a generated client, which accepts messages of 4 MiB. Each task must come exactly once.
+/// Lists all tasks with a generated client, which accepts messages of 4 MiB. Each task must come
+/// exactly once.
 async fn list_tasks(channel: Channel, page_size: u32) -> Result<()> {
     let mut client = TaskServiceClient::new(channel);
     let mut names = BTreeSet::new();

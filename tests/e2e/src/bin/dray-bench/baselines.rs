@@ -1,20 +1,23 @@
-//! Baselines: the time `podman` and `runc` take to checkpoint and restore a 16 MiB application, with the same
-//! CRIU and no transfer.
+//! Baselines: the time `podman` and `runc` take to checkpoint and restore a 16 MiB application,
+//! with the same CRIU and no transfer.
 
-use crate::report::{BaselineSamples, BenchReport};
-use anyhow::{Context, Result, ensure};
-use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use crate::report::{BaselineSamples, BenchReport};
+
 const LOAD_COMMAND: [&str; 3] = ["/bin/dray-load", "--mib", "16"];
 const NAME: &str = "dray-bench-peer";
 /// Explicit ulimits, because the engines' defaults fail on machines with lower hard limits.
-pub(crate) const ULIMIT_FLAGS: [&str; 4] = ["--ulimit", "nofile=1024:4096", "--ulimit", "nproc=4096:4096"];
+pub(crate) const ULIMIT_FLAGS: [&str; 4] =
+    ["--ulimit", "nofile=1024:4096", "--ulimit", "nproc=4096:4096"];
 
-/// Duration of each checkpoint and restore, in milliseconds. Empty for an engine that can't run on this
-/// machine.
+/// Duration of each checkpoint and restore, in milliseconds. Empty for an engine that can't run on
+/// this machine.
 #[derive(Debug, Default)]
 pub(crate) struct EngineBaselines {
     podman: Vec<f64>,
@@ -26,7 +29,11 @@ impl EngineBaselines {
     pub(crate) fn measure(count: u32, report: &mut BenchReport) -> EngineBaselines {
         let mut work = |name, measured: Result<Vec<f64>>| match measured {
             Ok(work) => {
-                report.add_percentiles(&format!("peer.{name}.checkpoint_restore.16MiB"), &work, &[]);
+                report.add_percentiles(
+                    &format!("peer.{name}.checkpoint_restore.16MiB"),
+                    &work,
+                    &[],
+                );
                 work
             }
             Err(error) => {
@@ -37,8 +44,8 @@ impl EngineBaselines {
         EngineBaselines { podman: work("podman", podman(count)), runc: work("runc", runc(count)) }
     }
 
-    /// Returns the baselines for Dray's freeze time and downtime. The application is stopped for the whole
-    /// checkpoint and restore.
+    /// Returns the baselines for Dray's freeze time and downtime. The application is stopped for
+    /// the whole checkpoint and restore.
     pub(crate) fn baselines(&self) -> [BaselineSamples<'_>; 2] {
         [("podman", &self.podman), ("runc", &self.runc)]
             .map(|(name, values)| BaselineSamples { name, values })
@@ -55,11 +62,14 @@ struct Engine {
 
 impl Engine {
     fn new(command: &[&str], dir_flags: &[&str], remove: &[&'static str]) -> Result<Engine> {
-        let dir =
-            tempfile::tempdir_in("/dev/shm").context("failed to create a temporary directory in /dev/shm")?;
+        let dir = tempfile::tempdir_in("/dev/shm")
+            .context("failed to create a temporary directory in /dev/shm")?;
         let mut argv: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
         for place in dir_flags {
-            argv.extend([(*place).to_owned(), dir.path().join(place).to_string_lossy().into_owned()]);
+            argv.extend([
+                (*place).to_owned(),
+                dir.path().join(place).to_string_lossy().into_owned(),
+            ]);
         }
         dray_e2e::load::build_rootfs("dray-load", &dir.path().join("rootfs"))?;
         Ok(Engine { dir, command: argv, remove: remove.to_vec() })
@@ -71,7 +81,11 @@ impl Engine {
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.command[0]);
-        command.args(&self.command[1..]).args(arguments).env("PATH", path()).current_dir(self.dir.path());
+        command
+            .args(&self.command[1..])
+            .args(arguments)
+            .env("PATH", path())
+            .current_dir(self.dir.path());
         command.stdin(Stdio::null());
         command
     }
@@ -79,8 +93,8 @@ impl Engine {
     /// Runs an engine command to completion.
     fn run(&self, arguments: &[&str]) -> Result<()> {
         let mut command = self.command(arguments);
-        // Write to a file: a detached container keeps its output open, so reading a pipe would never reach
-        // EOF.
+        // Write to a file: a detached container keeps its output open, so reading a pipe would
+        // never reach EOF.
         let log = self.path("said");
         let output = std::fs::File::create(&log)?;
         let status = command.stdout(output.try_clone()?).stderr(output).status();
@@ -117,22 +131,25 @@ fn timed(steps: &[&dyn Fn() -> Result<()>]) -> Result<f64> {
     Ok(took.as_secs_f64() * 1e3)
 }
 
-/// Times `checkpoint --export` plus `restore --import`, excluding the removal of the old container in
-/// between.
+/// Times `checkpoint --export` plus `restore --import`, excluding the removal of the old container
+/// in between.
 fn podman(count: u32) -> Result<Vec<f64>> {
-    let command = ["podman", "--runtime", "runc", "--cgroup-manager", "cgroupfs", "--events-backend", "file"];
+    let command =
+        ["podman", "--runtime", "runc", "--cgroup-manager", "cgroupfs", "--events-backend", "file"];
     let remove = ["rm", "--force", "--time", "0", "--ignore", NAME];
     let engine = Engine::new(&command, &["--root", "--runroot", "--tmpdir"], &remove)?;
     let archive = engine.path("rootfs.tar");
     let export = engine.path("export.tar");
-    let tar = Command::new("tar").args(["-cf", &archive, "-C", &engine.path("rootfs"), "."]).status()?;
+    let tar =
+        Command::new("tar").args(["-cf", &archive, "-C", &engine.path("rootfs"), "."]).status()?;
     ensure!(tar.success(), "tar: {tar}");
     engine.run(&["import", &archive, "localhost/load:1"])?;
     let begin = ["run", "--detach", "--name", NAME, "--network", "none", "localhost/load:1"];
     engine.run(&[&begin[..2], &ULIMIT_FLAGS, &begin[2..], &LOAD_COMMAND].concat())?;
     std::thread::sleep(Duration::from_secs(1));
     let save = || {
-        let checkpoint = ["container", "checkpoint", "--tcp-established", "--compress", "none", "--export"];
+        let checkpoint =
+            ["container", "checkpoint", "--tcp-established", "--compress", "none", "--export"];
         engine.run(&[&checkpoint[..], &[&export, NAME]].concat())
     };
     let load = || engine.run(&["container", "restore", "--tcp-established", "--import", &export]);
@@ -150,17 +167,29 @@ fn runc(count: u32) -> Result<Vec<f64>> {
     engine.run(&["spec"])?;
     write_config(&engine.dir.path().join("config.json"))?;
     // CRIU can't checkpoint a container whose stdout is a host file.
-    let begin =
-        engine.command(&["run", "--detach", NAME]).stdout(Stdio::null()).stderr(Stdio::null()).status();
+    let begin = engine
+        .command(&["run", "--detach", NAME])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status();
     ensure!(begin.context("failed to run runc")?.success(), "runc run failed");
     std::thread::sleep(Duration::from_secs(1));
     let images = engine.path("images");
     let save = || engine.run(&["checkpoint", "--tcp-established", "--image-path", &images, NAME]);
     let load = || {
-        let mut restore =
-            engine.command(&["restore", "--detach", "--tcp-established", "--image-path", &images, NAME]);
-        let status =
-            restore.stdout(Stdio::null()).stderr(Stdio::null()).status().context("failed to run runc")?;
+        let mut restore = engine.command(&[
+            "restore",
+            "--detach",
+            "--tcp-established",
+            "--image-path",
+            &images,
+            NAME,
+        ]);
+        let status = restore
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status()
+            .context("failed to run runc")?;
         ensure!(status.success(), "runc restore failed: {status}");
         Ok(())
     };

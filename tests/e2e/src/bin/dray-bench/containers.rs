@@ -1,7 +1,11 @@
-//! Benchmarks a container's lifecycle from creation to deletion, alternating with `runc run` of the same
-//! binary and root filesystem.
+//! Benchmarks a container's lifecycle from creation to deletion, alternating with `runc run` of the
+//! same binary and root filesystem.
 
-use crate::report::{BaselineSamples, BenchReport};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, bail, ensure};
 use dray_runtime::{
     Bundle, CgroupRoot, Container, IdMap, InstanceId, LogLimits, Runtime, ShimEvent, SpecOverrides,
@@ -9,10 +13,8 @@ use dray_runtime::{
 };
 use oci_spec::image::ImageConfiguration;
 use serde_json::{Value, json};
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+
+use crate::report::{BaselineSamples, BenchReport};
 
 /// First host ID of the containers' user namespace mapping, above the range of any cluster.
 const ID_MAP_BASE: u32 = 60_000 * 65_536;
@@ -69,7 +71,8 @@ impl Bench {
 
     fn bundle(&self, number: u32) -> Result<Bundle> {
         let instance = InstanceId::new(format!("bench-{number}@1"))?;
-        let overrides = SpecOverrides { args: Some(vec!["/bin/true".into()]), ..SpecOverrides::default() };
+        let overrides =
+            SpecOverrides { args: Some(vec!["/bin/true".into()]), ..SpecOverrides::default() };
         Ok(Bundle {
             spec: build_spec(&ImageConfiguration::default(), &overrides)?,
             user: None,

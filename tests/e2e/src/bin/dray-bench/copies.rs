@@ -1,12 +1,14 @@
 //! Benchmarks volume replication: its overhead for a writing task, and the replication lag.
 
-use crate::report::{BenchReport, median};
+use std::thread::sleep;
+use std::time::{Duration, SystemTime};
+
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::wait;
 use serde_json::json;
-use std::thread::sleep;
-use std::time::{Duration, SystemTime};
+
+use crate::report::{BenchReport, median};
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const TASK: &str = "writer-0";
@@ -33,7 +35,9 @@ fn measure_at_rate(cluster: &Cluster, rate: u32, report: &mut BenchReport) -> Re
     sleep(Duration::from_secs(SECONDS as u64));
     let alone = recent_samples(cluster)?;
     start(cluster, rate, 2)?;
-    wait::until("the first replication", FIRST_SYNC_TIMEOUT, || Ok(replication_lag_s(cluster).ok()))?;
+    wait::until("the first replication", FIRST_SYNC_TIMEOUT, || {
+        Ok(replication_lag_s(cluster).ok())
+    })?;
     let mut behind = Vec::new();
     for _second in 0..SECONDS {
         sleep(Duration::from_secs(1));
@@ -47,7 +51,11 @@ fn measure_at_rate(cluster: &Cluster, rate: u32, report: &mut BenchReport) -> Re
         report.add_percentiles(&format!("copies.{rate}MBps.{name}.slowest_write"), &slowest, &[]);
     }
     report.add(&format!("copies.{rate}MBps.behind.p50"), "s", median(&behind));
-    report.add(&format!("copies.{rate}MBps.behind.max"), "s", behind.iter().copied().fold(0.0, f64::max));
+    report.add(
+        &format!("copies.{rate}MBps.behind.max"),
+        "s",
+        behind.iter().copied().fold(0.0, f64::max),
+    );
     Ok(())
 }
 
@@ -65,7 +73,8 @@ fn start(cluster: &Cluster, rate: u32, copies: u32) -> Result<()> {
     });
     let spec = json!({ "template": { "containers": [container], "terminationGracePeriod": "0s" } });
     let metadata = json!({ "name": "writer" });
-    let manifest = json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec });
+    let manifest =
+        json!({ "apiVersion": "dray/v1", "kind": "Workload", "metadata": metadata, "spec": spec });
     cluster.apply(&manifest.to_string())?;
     cluster.wait_running(TASK).map(drop)
 }

@@ -1,15 +1,17 @@
-//! Benchmarks the overhead of dirty-page tracking on a process that only writes memory, alternating between
-//! no tracking and a scan every 200 ms.
+//! Benchmarks the overhead of dirty-page tracking on a process that only writes memory, alternating
+//! between no tracking and a scan every 200 ms.
 
-use crate::report::BenchReport;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::built_binary;
-use dray_migration::Freezer;
-use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::built_binary;
+use dray_migration::Freezer;
+use dray_migration::dirty::{DirtyPageTracker, DirtyTracking};
+
+use crate::report::BenchReport;
 
 const ROUNDS: u32 = 5;
 const ROUND: Duration = Duration::from_secs(1);
@@ -68,11 +70,13 @@ impl Writer {
         let cgroup = top.join("dray-bench-tracked");
         std::fs::create_dir_all(&cgroup).with_context(|| cgroup.display().to_string())?;
         let mut command = Command::new(built_binary("dray-load")?);
-        let mut child = command.args(WRITER_ARGS).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut child =
+            command.args(WRITER_ARGS).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         std::fs::write(cgroup.join("cgroup.procs"), child.id().to_string())
             .context("failed to move the writer into its cgroup")?;
         let commands = child.stdin.take().context("writer's stdin is not piped")?;
-        let responses = BufReader::new(child.stdout.take().context("writer's stdout is not piped")?);
+        let responses =
+            BufReader::new(child.stdout.take().context("writer's stdout is not piped")?);
         let mut writer = Writer { cgroup, child, commands, responses };
         writer.pages()?;
         Ok(writer)

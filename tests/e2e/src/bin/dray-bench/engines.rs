@@ -1,4 +1,5 @@
-//! Compares pre-restore with CRIU. They take turns to migrate the same server under the same clients.
+//! Compares pre-restore with CRIU. They take turns to migrate the same server under the same
+//! clients.
 
 mod memory;
 mod syscalls;
@@ -63,14 +64,17 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
         }
 
         with_limits("bench", SIZE, ("2", "8Gi"), |cluster| {
-            let _relays = if name == "engines.lossy" { Some(LossyLinks::all(cluster)?) } else { None };
+            let _relays =
+                if name == "engines.lossy" { Some(LossyLinks::all(cluster)?) } else { None };
             cluster.apply(&manifest("server", &server.import(cluster)?))?;
             let (samples, clients) = match server {
                 Server::Postgres { connections, flags } => {
                     under_pgbench(cluster, &format!("{flags} -c {connections}"), |client_node| {
                         let samples = take_turns(cluster, plan, client_node)?;
                         if name == "engines.postgres-writing" {
-                            let count = syscalls::in_freeze(|| migrate(cluster, client_node, &PRE_RESTORE))?;
+                            let count = syscalls::in_freeze(|| {
+                                migrate(cluster, client_node, &PRE_RESTORE)
+                            })?;
                             report.add(&format!("{name}.syscalls"), "calls", count.into());
                         }
                         Ok(samples)
@@ -86,7 +90,9 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
             add("downtime", &|one| clients.max_latency_us(one.during_us.start, one.during_us.end));
             add("freeze", &|one| one.migration.freeze_us);
             add("before_freeze", &|one| one.longest_wait_before_freeze_us(&clients));
-            add("first_round", &|one| one.migration.rounds.first().map_or(0, |round| round.took_us));
+            add("first_round", &|one| {
+                one.migration.rounds.first().map_or(0, |round| round.took_us)
+            });
             add("total", &|one| one.during_us.end - one.during_us.start);
             Ok(())
         })?;
@@ -101,7 +107,10 @@ pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> 
 impl Sample {
     pub(crate) fn longest_wait_before_freeze_us(&self, clients: &ClientStats) -> u64 {
         let preparing = self.during_us.start..self.frozen_us;
-        let ended = clients.stalls.iter().filter(|stall| preparing.contains(&(stall.at_us + stall.took_us)));
+        let ended = clients
+            .stalls
+            .iter()
+            .filter(|stall| preparing.contains(&(stall.at_us + stall.took_us)));
         ended.map(|stall| stall.took_us).max().unwrap_or(0)
     }
 }
@@ -124,7 +133,8 @@ impl Server {
             }
             Self::Redis { connections } => {
                 cluster.import("redis")?;
-                let command = format!("redis-server --protected-mode no --maxclients {}", connections + 50);
+                let command =
+                    format!("redis-server --protected-mode no --maxclients {}", connections + 50);
                 json!({ "image": "redis:7", "command": Vec::from_iter(command.split(' ')) })
             }
             Self::Java => {
@@ -204,17 +214,26 @@ fn migrate(cluster: &Cluster, client_node: &str, flags: &[&str]) -> Result<Sampl
     timed_migration(cluster, TASK, &free_node(cluster, TASK, client_node)?, flags)
 }
 
-pub(crate) fn timed_migration(cluster: &Cluster, task: &str, target: &str, flags: &[&str]) -> Result<Sample> {
+pub(crate) fn timed_migration(
+    cluster: &Cluster,
+    task: &str,
+    target: &str,
+    flags: &[&str],
+) -> Result<Sample> {
     let known: Vec<_> = cluster.migrations()?.into_iter().map(|migration| migration.name).collect();
 
     let from_us = now_us();
     cluster.ctl(&[&["migrate", task, "--wait", "--to", target], flags].concat())?;
     let during_us = from_us..now_us();
 
-    let migration = cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
+    let migration =
+        cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
     let migration = migration.context("the migration has no record")?;
-    let freeze =
-        migration.steps.iter().find(|step| step.name == "freeze").context("the migration has no freeze")?;
+    let freeze = migration
+        .steps
+        .iter()
+        .find(|step| step.name == "freeze")
+        .context("the migration has no freeze")?;
     let frozen_us = freeze.started_at.duration_since(UNIX_EPOCH)?.as_micros().try_into()?;
 
     thread::sleep(PAUSE + Duration::from_micros(migration.freeze_us));
@@ -243,10 +262,20 @@ fn connect(cluster: &Cluster, node: &str, count: usize) -> Result<Vec<TcpStream>
     connecting.join().map_err(|_| anyhow!("the connecting thread panicked"))?
 }
 
-fn compare(name: &str, samples: &[Sample], value_us: &dyn Fn(&Sample) -> u64, report: &mut BenchReport) {
+fn compare(
+    name: &str,
+    samples: &[Sample],
+    value_us: &dyn Fn(&Sample) -> u64,
+    report: &mut BenchReport,
+) {
     let [pre_restore, criu] = ["prerestore", "criu"].map(|engine| {
         let own = samples.iter().filter(|sample| sample.migration.engine == engine);
         own.map(|sample| millis(value_us(sample))).collect::<Vec<_>>()
     });
-    report.add_compared(name, "ms", median(&pre_restore), &[BaselineSamples { name: "criu", values: &criu }]);
+    report.add_compared(
+        name,
+        "ms",
+        median(&pre_restore),
+        &[BaselineSamples { name: "criu", values: &criu }],
+    );
 }

@@ -1,15 +1,17 @@
-//! Baseline for the schedulers: a three-member etcd cluster on this machine. As with the schedulers, a
-//! write is durable on two members before it is acknowledged.
+//! Baseline for the schedulers: a three-member etcd cluster on this machine. As with the
+//! schedulers, a write is durable on two members before it is acknowledged.
 
-use crate::report::BaselineSamples;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::wait;
-use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
-use dray_pki::tls::{CertificateFiles, Peer};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::wait;
+use dray_pki::authority::{CERTIFICATE_LIFETIME, CertificateSubject, ClusterKey};
+use dray_pki::tls::{CertificateFiles, Peer};
+
+use crate::report::BaselineSamples;
 
 /// Number of individual writes to time.
 const WRITES: usize = 15;
@@ -62,8 +64,10 @@ fn measure() -> Result<EtcdWrites> {
     // Ignore the exit status: `check perf` fails below 8,000 writes/s.
     let output = members.command(&["check", "perf", "--load", "l"]).output()?;
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
-    let per_s = output.split(" writes/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
-    let per_s = per_s.with_context(|| format!("unexpected output from etcdctl check perf: {output:?}"))?;
+    let per_s =
+        output.split(" writes/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
+    let per_s =
+        per_s.with_context(|| format!("unexpected output from etcdctl check perf: {output:?}"))?;
     Ok(EtcdWrites { latencies_ms, per_s: vec![per_s] })
 }
 
@@ -73,8 +77,8 @@ impl EtcdCluster {
         EtcdCluster::start(true)
     }
 
-    /// Returns the directory of the one certificate that members and clients use. It names a scheduler, so that
-    /// Dray's connector accepts it.
+    /// Returns the directory of the one certificate that members and clients use. It names a
+    /// scheduler, so that Dray's connector accepts it.
     pub(crate) fn certificates(&self) -> PathBuf {
         self.dir.path().join("tls")
     }
@@ -95,7 +99,8 @@ impl EtcdCluster {
         let (peers, clients) = addresses.split_at(3);
         let all: Vec<String> =
             peers.iter().enumerate().map(|(number, peer)| format!("m{number}={peer}")).collect();
-        let mut members = EtcdCluster { processes: Vec::new(), endpoints: clients.to_vec(), dir, has_tls };
+        let mut members =
+            EtcdCluster { processes: Vec::new(), endpoints: clients.to_vec(), dir, has_tls };
         if has_tls {
             let mut holder = CertificateSubject::new(Peer::Scheduler(1), CERTIFICATE_LIFETIME);
             holder.addresses.push(Ipv4Addr::LOCALHOST.into());
@@ -106,7 +111,14 @@ impl EtcdCluster {
         for (number, (peer, client)) in peers.iter().zip(clients).enumerate() {
             let name = format!("m{number}");
             let mut command = Command::new("etcd");
-            command.args(["--name", &name, "--initial-cluster", &all.join(","), "--log-level", "error"]);
+            command.args([
+                "--name",
+                &name,
+                "--initial-cluster",
+                &all.join(","),
+                "--log-level",
+                "error",
+            ]);
             command.arg("--data-dir").arg(members.dir.path().join(&name));
             command.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
             command.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
@@ -122,14 +134,20 @@ impl EtcdCluster {
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             members.processes.push(command.spawn().context("failed to start etcd")?);
         }
-        wait::until_ok("etcd to elect a leader", ELECTION_TIMEOUT, || members.ctl(&["endpoint", "health"]))?;
+        wait::until_ok("etcd to elect a leader", ELECTION_TIMEOUT, || {
+            members.ctl(&["endpoint", "health"])
+        })?;
         Ok(members)
     }
 
-    /// Returns the flags for the CA, the certificate and the key with their values, if the cluster uses TLS.
+    /// Returns the flags for the CA, the certificate and the key with their values, if the cluster
+    /// uses TLS.
     fn tls_flags(&self, flags: [&str; 3]) -> Vec<String> {
-        let files = flags.into_iter().zip(["ca.pem", "cert.pem", "key.pem"]).filter(|_| self.has_tls);
-        files.map(|(flag, file)| format!("{flag}={}", self.certificates().join(file).display())).collect()
+        let files =
+            flags.into_iter().zip(["ca.pem", "cert.pem", "key.pem"]).filter(|_| self.has_tls);
+        files
+            .map(|(flag, file)| format!("{flag}={}", self.certificates().join(file).display()))
+            .collect()
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
@@ -141,7 +159,11 @@ impl EtcdCluster {
 
     fn ctl(&self, arguments: &[&str]) -> Result<()> {
         let output = self.command(arguments).output().context("failed to run etcdctl")?;
-        ensure!(output.status.success(), "etcdctl: {}", String::from_utf8_lossy(&output.stderr).trim());
+        ensure!(
+            output.status.success(),
+            "etcdctl: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
         Ok(())
     }
 }

@@ -1,10 +1,11 @@
 //! Unpacks an example image into a root filesystem directory, for the baseline runtimes.
 
+use std::path::Path;
+use std::process::Command;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::repository;
 use serde_json::Value;
-use std::path::Path;
-use std::process::Command;
 
 /// Unpacks the layers of `target/images/NAME.tar` into a directory.
 pub(crate) fn unpack(name: &str, root: &Path) -> Result<()> {
@@ -16,7 +17,9 @@ pub(crate) fn unpack(name: &str, root: &Path) -> Result<()> {
     tar("-xf", &archive, &layout)?;
     let blob = |digest: &Value| -> Result<std::path::PathBuf> {
         let digest = digest.as_str().and_then(|digest| digest.strip_prefix("sha256:"));
-        Ok(layout.join("blobs/sha256").join(digest.context("missing sha256 digest in the image layout")?))
+        Ok(layout
+            .join("blobs/sha256")
+            .join(digest.context("missing sha256 digest in the image layout")?))
     };
     let index = read(&layout.join("index.json"))?;
     let manifest = read(&blob(&index["manifests"][0]["digest"])?)?;

@@ -1,13 +1,16 @@
-//! Benchmarks the ingress against the same Caddy without Dray. Proxy and backend share a node in both cases.
+//! Benchmarks the ingress against the same Caddy without Dray. Proxy and backend share a node in
+//! both cases.
 
-use crate::report::{BaselineSamples, BenchReport, median};
+use std::process::Stdio;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result, ensure};
 use dray_e2e::background::Background;
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::{shop, wait};
 use serde_json::json;
-use std::process::Stdio;
-use std::time::Duration;
+
+use crate::report::{BaselineSamples, BenchReport, median};
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 1 };
 const ROUNDS: usize = 7;
@@ -41,8 +44,10 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
             rate(cluster, &node, "-n1").map(drop)
         })?;
         for (name, flags) in CASES {
-            let round = |_| Ok((rate(cluster, shop::ADDRESS, flags)?, rate(cluster, &node, flags)?));
-            let (ours, theirs): (Vec<f64>, Vec<f64>) = (0..ROUNDS).map(round).collect::<Result<_>>()?;
+            let round =
+                |_| Ok((rate(cluster, shop::ADDRESS, flags)?, rate(cluster, &node, flags)?));
+            let (ours, theirs): (Vec<f64>, Vec<f64>) =
+                (0..ROUNDS).map(round).collect::<Result<_>>()?;
             let plain = BaselineSamples { name: "Caddy without Dray", values: &theirs };
             report.add_compared(&format!("ingress.{name}"), "1/s", median(&ours), &[plain]);
         }
@@ -52,9 +57,11 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
 
 /// Returns the requests per second that h2load gets from an address.
 fn rate(cluster: &Cluster, address: &str, flags: &str) -> Result<f64> {
-    let command = format!("local exec client h2load {flags} --connect-to={address}:443 https://{HOST}/");
+    let command =
+        format!("local exec client h2load {flags} --connect-to={address}:443 https://{HOST}/");
     let text = cluster.ctl(&command.split(' ').collect::<Vec<_>>())?;
     ensure!(text.contains(" 0 failed, 0 errored"), "{text}");
-    let rate = text.split(" req/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
+    let rate =
+        text.split(" req/s").next().and_then(|before| before.rsplit(' ').next()?.parse().ok());
     rate.with_context(|| text)
 }

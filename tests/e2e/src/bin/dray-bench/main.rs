@@ -1,10 +1,10 @@
-//! Benchmarks Dray against baselines (plain CRIU, podman, runc and others), measured in the same run on the
-//! same machine.
+//! Benchmarks Dray against baselines (plain CRIU, podman, runc and others), measured in the same
+//! run on the same machine.
 //!
-//! Prints a table and writes `target/bench/report.json`. Not every metric has a baseline. When a metric
-//! exceeds its design threshold, the benchmark prints a breakdown: either the duration of each migration step
-//! plus the longest gaps in CRIU's logs from one extra migration (saved in `target/bench/criu`), or memory
-//! usage.
+//! Prints a table and writes `target/bench/report.json`. Not every metric has a baseline. When a
+//! metric exceeds its design threshold, the benchmark prints a breakdown: either the duration of
+//! each migration step plus the longest gaps in CRIU's logs from one extra migration (saved in
+//! `target/bench/criu`), or memory usage.
 
 mod api;
 mod baselines;
@@ -28,14 +28,15 @@ mod scale;
 mod scrapes;
 mod sizes;
 
+use std::process::ExitCode;
+use std::time::Duration;
+
 use anyhow::Result;
 use baselines::EngineBaselines;
 use clap::Parser;
 use dray_e2e::interrupt;
 use migrations::BenchPlan;
 use report::BenchReport;
-use std::process::ExitCode;
-use std::time::Duration;
 
 /// Maximum number of checkpoint/restore runs for each baseline engine.
 const MAX_BASELINE_RUNS: u32 = 10;
@@ -46,12 +47,13 @@ struct Arguments {
     /// Number of migrations per case
     #[arg(long, default_value_t = 50)]
     runs: u32,
-    /// Time budget in seconds for each case with a rate-limited link or more than 1 GiB of memory; other
-    /// cases always complete all runs
+    /// Time budget in seconds for each case with a rate-limited link or more than 1 GiB of memory;
+    /// other cases always complete all runs
     #[arg(long, default_value_t = 180)]
     budget: u64,
-    /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or engines, sizes,
-    /// tracked, resets, containers, replicas, full-node, drain, copies, network, ingress, pulls, scale, api.small, api.large, scrapes or peers
+    /// Run only benchmarks whose name contains TEXT: a migration case such as 1GiB.50MBps.1gbit, or
+    /// engines, sizes, tracked, resets, containers, replicas, full-node, drain, copies, network,
+    /// ingress, pulls, scale, api.small, api.large, scrapes or peers
     #[arg(long, value_name = "TEXT")]
     only: Vec<String>,
     /// Number of containers to run sequentially
@@ -139,8 +141,13 @@ fn run(arguments: &Arguments) -> Result<()> {
     if plan.includes("containers") {
         containers::measure(arguments.containers, &mut report)?;
     }
-    let ticks: Vec<f64> = cpu_ticks()?.iter().zip(ticks_before).map(|(now, before)| now - before).collect();
-    report.add("machine.steal_time", "%", 100.0 * ticks.last().unwrap_or(&0.0) / ticks.iter().sum::<f64>());
+    let ticks: Vec<f64> =
+        cpu_ticks()?.iter().zip(ticks_before).map(|(now, before)| now - before).collect();
+    report.add(
+        "machine.steal_time",
+        "%",
+        100.0 * ticks.last().unwrap_or(&0.0) / ticks.iter().sum::<f64>(),
+    );
     report.write()
 }
 

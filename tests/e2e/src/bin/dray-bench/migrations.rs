@@ -6,17 +6,19 @@ mod memory;
 mod samples;
 mod steps;
 
-use crate::baselines::EngineBaselines;
-use crate::plain_criu::{self, PlainCriuTimings};
-use crate::report::{BaselineSamples, BenchReport, median};
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use case::{Breakdown, LARGE_OVER_SMALLEST_METRIC, MigrationCase, Threshold};
 use dray_e2e::cluster::{ClusterSize, with_limits};
 use dray_e2e::link::BandwidthLimit;
 use fixture::MigrationFixture;
 use samples::MigrationSamples;
-use std::time::Duration;
 use steps::StepDurations;
+
+use crate::baselines::EngineBaselines;
+use crate::plain_criu::{self, PlainCriuTimings};
+use crate::report::{BaselineSamples, BenchReport, median};
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 
@@ -38,19 +40,26 @@ impl BenchPlan {
     }
 }
 
-/// Returns whether the plan includes the case that is compared with podman and runc. Their baselines use no
-/// network link and no client.
+/// Returns whether the plan includes the case that is compared with podman and runc. Their
+/// baselines use no network link and no client.
 pub(crate) fn needs_engine_baselines(plan: &BenchPlan) -> bool {
     plan.includes(&MigrationCase::SMALLEST.name())
 }
 
 /// Runs each selected case with Dray and, where applicable, with plain CRIU.
-pub(crate) fn measure(plan: &BenchPlan, engines: &EngineBaselines, report: &mut BenchReport) -> Result<()> {
+pub(crate) fn measure(
+    plan: &BenchPlan,
+    engines: &EngineBaselines,
+    report: &mut BenchReport,
+) -> Result<()> {
     let mut smallest = None;
     for case in MigrationCase::all().into_iter().filter(|case| plan.includes(&case.name())) {
-        let by_hand = case.plain_criu_runs().map(|moves| plain_criu::measure(plan.runs.min(moves), case.mib));
         let by_hand =
-            by_hand.transpose().context("failed to measure the plain CRIU baseline")?.unwrap_or_default();
+            case.plain_criu_runs().map(|moves| plain_criu::measure(plan.runs.min(moves), case.mib));
+        let by_hand = by_hand
+            .transpose()
+            .context("failed to measure the plain CRIU baseline")?
+            .unwrap_or_default();
         let mut moves = MigrationSamples::default();
         with_limits("bench", SIZE, ("2", "8Gi"), |cluster| {
             cluster.import_load()?;
@@ -58,7 +67,11 @@ pub(crate) fn measure(plan: &BenchPlan, engines: &EngineBaselines, report: &mut 
             let mut scene = MigrationFixture::start(cluster, case)?;
             moves = MigrationSamples::measure(&mut scene, plan.runs, case.budget(plan.budget))?;
             add_metrics(case, &moves, &by_hand, engines, report);
-            print_diagnostics(&exceeded_thresholds(case, &moves, report), &moves, smallest.as_ref());
+            print_diagnostics(
+                &exceeded_thresholds(case, &moves, report),
+                &moves,
+                smallest.as_ref(),
+            );
             scene.finish()?;
             drop(shaped);
             Ok(())
@@ -77,13 +90,18 @@ fn add_metrics(
 ) {
     let name = case.name();
     let engines = if case == MigrationCase::SMALLEST { &engines.baselines()[..] } else { &[] };
-    for (kind, values, by_hand) in
-        [("stall", &moves.downtimes, &by_hand.downtimes), ("freeze", &moves.freezes, &by_hand.freezes)]
-    {
+    for (kind, values, by_hand) in [
+        ("stall", &moves.downtimes, &by_hand.downtimes),
+        ("freeze", &moves.freezes, &by_hand.freezes),
+    ] {
         let peers = [&[BaselineSamples { name: "criu", values: by_hand }], engines].concat();
         report.add_percentiles(&format!("migrate.{kind}.{name}"), values, &peers);
     }
-    report.add_percentiles(&format!("migrate.stall_over_freeze.{name}"), &moves.downtimes_over_freezes, &[]);
+    report.add_percentiles(
+        &format!("migrate.stall_over_freeze.{name}"),
+        &moves.downtimes_over_freezes,
+        &[],
+    );
     report.add_percentiles(
         &format!("migrate.total.{name}"),
         &moves.totals,
@@ -91,9 +109,18 @@ fn add_metrics(
     );
     report.add_median(&format!("migrate.sent_by_memory.{name}"), "", &moves.sent_by_memory);
     let plain = BaselineSamples { name: "rustls", values: &moves.plain_throughput };
-    report.add_compared(&format!("migrate.throughput.{name}"), "GB/s", median(&moves.throughput), &[plain]);
+    report.add_compared(
+        &format!("migrate.throughput.{name}"),
+        "GB/s",
+        median(&moves.throughput),
+        &[plain],
+    );
     if case.link.is_some() {
-        report.add_median(&format!("migrate.throughput_by_link.{name}"), "", &moves.throughput_by_link);
+        report.add_median(
+            &format!("migrate.throughput_by_link.{name}"),
+            "",
+            &moves.throughput_by_link,
+        );
     }
     report.add(&format!("agent.memory.{name}"), "MiB", moves.processes.agent_mib());
     report.add(&format!("shim.memory.{name}"), "MiB", moves.processes.shim_mib());
@@ -102,7 +129,8 @@ fn add_metrics(
     }
 }
 
-/// Reports the difference in downtime between 1 GiB and 16 MiB. Memory size alone must not increase downtime.
+/// Reports the difference in downtime between 1 GiB and 16 MiB. Memory size alone must not increase
+/// downtime.
 fn compare(report: &mut BenchReport) {
     let stall = |case: MigrationCase| format!("migrate.stall.{}.p50", case.name());
     if let (Some(large), Some(small)) =
@@ -122,7 +150,11 @@ fn exceeded_thresholds(
 }
 
 /// Prints the exceeded thresholds, with a breakdown of time or memory usage.
-fn print_diagnostics(missed: &[Threshold], moves: &MigrationSamples, smallest: Option<&StepDurations>) {
+fn print_diagnostics(
+    missed: &[Threshold],
+    moves: &MigrationSamples,
+    smallest: Option<&StepDurations>,
+) {
     for bar in missed {
         println!("FAILED: {} exceeds its threshold of {}.", bar.metric, bar.max);
     }
@@ -131,10 +163,16 @@ fn print_diagnostics(missed: &[Threshold], moves: &MigrationSamples, smallest: O
         println!("Memory usage after all migrations:\n{}", moves.processes.render());
     }
     if wants(Breakdown::DowntimeVsFreeze) {
-        println!("Migrations whose downtime exceeded their freeze time the most:\n{}", moves.worst_pairs());
+        println!(
+            "Migrations whose downtime exceeded their freeze time the most:\n{}",
+            moves.worst_pairs()
+        );
     }
     if let Some(smallest) = smallest.filter(|_| wants(Breakdown::StepsVsSmallest)) {
-        println!("Median step durations, compared with 16 MiB:\n{}", moves.steps.render_comparison(smallest));
+        println!(
+            "Median step durations, compared with 16 MiB:\n{}",
+            moves.steps.render_comparison(smallest)
+        );
     }
     if wants(Breakdown::Steps) {
         println!("Median step durations:\n{}", moves.steps.render());

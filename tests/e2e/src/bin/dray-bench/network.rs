@@ -1,20 +1,24 @@
-//! Benchmarks the cluster network against Docker's networks and the underlay, and cluster DNS against
-//! dnsmasq.
+//! Benchmarks the cluster network against Docker's networks and the underlay, and cluster DNS
+//! against dnsmasq.
 
-use crate::report::{BaselineSamples, BenchReport, median, millis};
-use crate::scale::{HollowCluster, memory_mib, workload};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::{Cluster, ClusterSize, built_binary, clusters_dir, repository, with_cluster};
+use dray_e2e::cluster::{
+    Cluster, ClusterSize, built_binary, clusters_dir, repository, with_cluster,
+};
 use dray_e2e::shop;
 use dray_e2e::speed::{DnsStats, NetworkSpeed};
 use dray_e2e::talk::IMAGE;
 use serde::de::DeserializeOwned;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+
+use crate::report::{BaselineSamples, BenchReport, median, millis};
+use crate::scale::{HollowCluster, memory_mib, workload};
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 3 };
-/// Number of rounds, each measuring every path for `SECONDS`. Interleaving the paths evens out fluctuations
-/// in machine speed.
+/// Number of rounds, each measuring every path for `SECONDS`. Interleaving the paths evens out
+/// fluctuations in machine speed.
 const ROUNDS: usize = 7;
 const SECONDS: &str = "1";
 /// Port of the server that runs directly on a node, outside any task.
@@ -56,7 +60,8 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
                 cluster.migrate_and_wait(task, node)?;
             }
         }
-        let mut plain = start(cluster, &home, &talk_command(&["serve", &HOST_SERVER_PORT.to_string()])?)?;
+        let mut plain =
+            start(cluster, &home, &talk_command(&["serve", &HOST_SERVER_PORT.to_string()])?)?;
         let measured = speeds(cluster, &home, &mut ours);
         plain.kill()?;
         plain.wait()?;
@@ -75,9 +80,9 @@ pub(crate) fn measure(report: &mut BenchReport) -> Result<()> {
 
 fn server(name: &str) -> String {
     format!(
-        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{floatingIP: '{}', template: {{terminationGracePeriod: 0s, \
-         containers: [{{name: main, image: '{IMAGE}', command: [/bin/dray-talk, serve, '7000'], \
-         ports: [{{port: 7000{}}}]}}]}}}}}}",
+        "{{apiVersion: dray/v1, kind: Workload, metadata: {{name: {name}}}, spec: {{floatingIP: \
+         '{}', template: {{terminationGracePeriod: 0s, containers: [{{name: main, image: \
+         '{IMAGE}', command: [/bin/dray-talk, serve, '7000'], ports: [{{port: 7000{}}}]}}]}}}}}}",
         if name == "floating" { "auto" } else { "" },
         if name == "echo" { ", publish: 7000" } else { "" }
     )
@@ -87,7 +92,12 @@ fn speeds(cluster: &Cluster, home: &str, speeds: &mut Speeds) -> Result<()> {
     let underlay = cluster.member(home)?.underlay();
     let task = format!("{}:7000", cluster.task("echo-0")?.ip);
     let measured = |member: &str, to: &str| -> Result<NetworkSpeed> {
-        run_speed_test(cluster, &["local", "exec", member], &built_binary("dray-talk")?.to_string_lossy(), to)
+        run_speed_test(
+            cluster,
+            &["local", "exec", member],
+            &built_binary("dray-talk")?.to_string_lossy(),
+            to,
+        )
     };
     let inside = |client: &str, to: &str| -> Result<NetworkSpeed> {
         run_speed_test(cluster, &["exec", client, "--"], "/bin/dray-talk", to)
@@ -113,8 +123,13 @@ fn docker() -> Result<[Vec<NetworkSpeed>; 3]> {
         .output()
         .context("failed to run docker-network.sh")?;
     let text = String::from_utf8_lossy(&measured.stdout);
-    let speeds: Vec<NetworkSpeed> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    ensure!(speeds.len() == 3 * ROUNDS, "docker-network.sh returned too few results: {}", measured.status);
+    let speeds: Vec<NetworkSpeed> =
+        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    ensure!(
+        speeds.len() == 3 * ROUNDS,
+        "docker-network.sh returned too few results: {}",
+        measured.status
+    );
     Ok([0, 1, 2].map(|way| speeds.iter().skip(way).step_by(3).copied().collect()))
 }
 
@@ -127,16 +142,29 @@ fn add(
     let mut put = |figure: &str, unit, of: fn(&NetworkSpeed) -> f64| {
         let values = |speeds: &[NetworkSpeed]| speeds.iter().map(of).collect::<Vec<f64>>();
         let theirs: Vec<Vec<f64>> = peers.iter().map(|(_, speeds)| values(speeds)).collect();
-        let peers: Vec<BaselineSamples<'_>> =
-            peers.iter().zip(&theirs).map(|((name, _), values)| BaselineSamples { name, values }).collect();
-        report.add_compared(&format!("network.{figure}.{kind}"), unit, median(&values(ours)), &peers);
+        let peers: Vec<BaselineSamples<'_>> = peers
+            .iter()
+            .zip(&theirs)
+            .map(|((name, _), values)| BaselineSamples { name, values })
+            .collect();
+        report.add_compared(
+            &format!("network.{figure}.{kind}"),
+            unit,
+            median(&values(ours)),
+            &peers,
+        );
     };
     put("connects", "1/s", |speed| speed.connects_per_s);
     put("throughput", "MB/s", |speed| speed.megabytes_per_s);
 }
 
 /// Runs `dray-talk speed` and parses its output.
-fn run_speed_test<T: DeserializeOwned>(cluster: &Cluster, how: &[&str], talk: &str, to: &str) -> Result<T> {
+fn run_speed_test<T: DeserializeOwned>(
+    cluster: &Cluster,
+    how: &[&str],
+    talk: &str,
+    to: &str,
+) -> Result<T> {
     let text = cluster.ctl(&[how, &[talk, "speed", to, "--seconds", SECONDS]].concat())?;
     serde_json::from_str(text.trim()).with_context(|| text)
 }
@@ -156,7 +184,8 @@ fn start(cluster: &Cluster, node: &str, args: &[String]) -> Result<Child> {
 }
 
 fn measure_dns(cluster: &Cluster, node: &str, report: &mut BenchReport) -> Result<()> {
-    let dnsmasq = "dnsmasq --no-daemon --no-resolv --no-hosts --port=5353 --address=/echo/10.89.0.2 --listen-address=127.0.0.1";
+    let dnsmasq = "dnsmasq --no-daemon --no-resolv --no-hosts --port=5353 \
+                   --address=/echo/10.89.0.2 --listen-address=127.0.0.1";
     let words: Vec<String> = dnsmasq.split(' ').map(str::to_owned).collect();
     let mut dnsmasq = start(cluster, node, &words)?;
     let ask = |server: &str| -> Result<DnsStats> {

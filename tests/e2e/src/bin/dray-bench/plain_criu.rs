@@ -1,23 +1,26 @@
-//! Baseline for the migration benchmark: the same application in plain namespaces, migrated with plain CRIU
-//! (`tests/e2e/by-hand.sh`).
+//! Baseline for the migration benchmark: the same application in plain namespaces, migrated with
+//! plain CRIU (`tests/e2e/by-hand.sh`).
 
-use crate::report::millis;
-use anyhow::{Context, Result, ensure};
-use dray_e2e::client::{ClientStats, CounterClient, CounterConfig, REQUEST_INTERVAL, now_us};
-use dray_e2e::cluster::repository;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::client::{ClientStats, CounterClient, CounterConfig, REQUEST_INTERVAL, now_us};
+use dray_e2e::cluster::repository;
+
+use crate::report::millis;
 
 /// Timings of plain-CRIU migrations in milliseconds, one sample per migration.
 #[derive(Debug, Default)]
 pub(crate) struct PlainCriuTimings {
     /// Downtime: the client's longest wait for a reply.
     pub(crate) downtimes: Vec<f64>,
-    /// Freeze time: from the first unanswered request until the application resumed. The client sends a
-    /// request every millisecond.
+    /// Freeze time: from the first unanswered request until the application resumed. The client
+    /// sends a request every millisecond.
     pub(crate) freezes: Vec<f64>,
-    /// Total time from the start of the dump, including CRIU's startup, to the end of the migration.
+    /// Total time from the start of the dump, including CRIU's startup, to the end of the
+    /// migration.
     pub(crate) totals: Vec<f64>,
 }
 
@@ -51,12 +54,18 @@ pub(crate) fn measure(migrations: u32, mib: u32) -> Result<PlainCriuTimings> {
 
 impl PlainCriuTimings {
     /// Runs one migration and records its timings.
-    fn add(&mut self, machines: &Machines<'_>, way: [&str; 2], client: &CounterClient) -> Result<()> {
+    fn add(
+        &mut self,
+        machines: &Machines<'_>,
+        way: [&str; 2],
+        client: &CounterClient,
+    ) -> Result<()> {
         let from_us = now_us();
         let printed = machines.run(&["move"], &way.map(Path::new))?;
         // With exponential backoff, TCP may wait up to twice as long as it already has.
         client.wait_for_progress(Duration::from_secs(60))?;
-        let (resumed_us, took_us) = printed.trim().split_once(' ').with_context(|| format!("{printed:?}"))?;
+        let (resumed_us, took_us) =
+            printed.trim().split_once(' ').with_context(|| format!("{printed:?}"))?;
         let tally = client.stats();
         self.downtimes.push(millis(tally.max_latency_us(from_us, now_us())));
         self.freezes.push(millis(freeze_us(&tally, from_us, resumed_us.parse()?)));
@@ -65,8 +74,8 @@ impl PlainCriuTimings {
     }
 }
 
-/// Returns the client's longest wait up to the moment the application resumed. Any later wait is caused by
-/// the network.
+/// Returns the client's longest wait up to the moment the application resumed. Any later wait is
+/// caused by the network.
 fn freeze_us(tally: &ClientStats, from_us: u64, resumed_us: u64) -> u64 {
     let since = tally.stalls.iter().filter(|stall| stall.at_us >= from_us);
     since.map(|stall| stall.took_us.min(resumed_us.saturating_sub(stall.at_us))).max().unwrap_or(0)
@@ -77,7 +86,12 @@ impl Machines<'_> {
     fn run(&self, command: &[&str], arguments: &[&Path]) -> Result<String> {
         let script = repository().join("tests/e2e/by-hand.sh");
         let mut shell = Command::new(script);
-        shell.args(command).arg(self.0).args(arguments).stdin(Stdio::null()).stderr(Stdio::inherit());
+        shell
+            .args(command)
+            .arg(self.0)
+            .args(arguments)
+            .stdin(Stdio::null())
+            .stderr(Stdio::inherit());
         let output = shell.output().context("failed to run by-hand.sh")?;
         ensure!(output.status.success(), "by-hand.sh {command:?} failed: {}", output.status);
         String::from_utf8(output.stdout).context("output of by-hand.sh is not UTF-8")
@@ -94,8 +108,9 @@ impl Drop for Machines<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use dray_e2e::client::SlowReply;
+
+    use super::*;
 
     #[test]
     fn freeze_time_ends_at_resume() {

@@ -1,16 +1,20 @@
-//! The least that a pre-copy round must do: read a process's memory, send it over rustls, and write it to fresh pages.
+//! The least that a pre-copy round must do: read a process's memory, send it over rustls, and write
+//! it to fresh pages.
+
+use std::fs::File;
+use std::io::{IoSliceMut, Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::time::Instant;
 
 use anyhow::{Result, anyhow};
 use nix::sys::uio::{RemoteIoVec, process_vm_readv};
 use nix::unistd::Pid;
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustls::pki_types::PrivateKeyDer;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
-use std::fs::File;
-use std::io::{IoSliceMut, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
-use std::time::Instant;
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,
+};
 
 const CHUNK_BYTES: usize = 1 << 20;
 
@@ -47,8 +51,9 @@ fn connections() -> Result<(ClientConnection, ServerConnection)> {
     let mut roots = RootCertStore::empty();
     roots.add(made.cert.der().clone())?;
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
-    let server =
-        ServerConfig::builder().with_no_client_auth().with_single_cert(vec![made.cert.der().clone()], key)?;
+    let server = ServerConfig::builder()
+        .with_no_client_auth()
+        .with_single_cert(vec![made.cert.der().clone()], key)?;
     let client = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     Ok((
         ClientConnection::new(Arc::new(client), "localhost".try_into()?)?,

@@ -1,18 +1,20 @@
-//! Benchmarks pulling an image from a local registry and running it, compared with podman and Docker. Also
-//! measures pulls on many nodes and the disk usage of images.
+//! Benchmarks pulling an image from a local registry and running it, compared with podman and
+//! Docker. Also measures pulls on many nodes and the disk usage of images.
 
 mod engines;
 pub(crate) mod full_node;
 
-use crate::report::{BaselineSamples, BenchReport, median};
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Instant;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::cluster::{Cluster, ClusterSize, built_binary, clusters_dir, with_cluster};
 use dray_e2e::manifest::{shell, without_min_ready};
 use dray_e2e::registry::{Layer, Registry, sh};
 use engines::Engine;
-use std::collections::BTreeSet;
-use std::path::Path;
-use std::time::Instant;
+
+use crate::report::{BaselineSamples, BenchReport, median};
 
 const FILE_BYTES: usize = 25_000;
 /// Number of layers that hold the large image's files. One more layer holds a shell.
@@ -43,7 +45,9 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut BenchReport)
         let ours = measure_engine(&Engine::dray(cluster)?, &name, runs)?;
         let theirs = |engine: Result<Engine>| {
             let measured = engine.and_then(|engine| measure_engine(&engine, &name, runs));
-            measured.inspect_err(|error| println!("skipping a pull baseline: {error:#}")).unwrap_or_default()
+            measured
+                .inspect_err(|error| println!("skipping a pull baseline: {error:#}"))
+                .unwrap_or_default()
         };
         let podman = theirs(Engine::podman(cluster, dir.path()));
         let docker = theirs(Engine::docker(cluster, dir.path(), &registry));
@@ -55,7 +59,10 @@ pub(crate) fn measure(mb: usize, nodes: u8, runs: u32, report: &mut BenchReport)
         let manifest = without_min_ready(&shell("large", nodes.into(), "sleep 3600"))
             .replace("busybox:1", &format!("{}/large:base", registry.address));
         let took = timed(|| {
-            cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "10m"], manifest.as_bytes())
+            cluster.ctl_with_stdin(
+                &["apply", "-f", "-", "--wait", "--timeout", "10m"],
+                manifest.as_bytes(),
+            )
         })?;
         let used: BTreeSet<_> = cluster.tasks()?.into_iter().map(|task| task.node).collect();
         ensure!(
@@ -79,14 +86,16 @@ fn serve(cluster: &Cluster, dir: &Path) -> Result<Registry> {
     Ok(registry)
 }
 
-/// Pushes `large:base` and its variants `large:0`, `large:1`, etc. Returns the compressed size of the base in
-/// bytes.
+/// Pushes `large:base` and its variants `large:0`, `large:1`, etc. Returns the compressed size of
+/// the base in bytes.
 fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
     // The files are chunks of a real binary, so they compress like those of real images.
     let source = built_binary("dray-node-agent")?;
     let bytes = mb * 1_000_000 / LAYERS;
-    let pieces =
-        format!("while cat {}; do :; done | head -c {bytes} | split -a 4 -b {FILE_BYTES}", source.display());
+    let pieces = format!(
+        "while cat {}; do :; done | head -c {bytes} | split -a 4 -b {FILE_BYTES}",
+        source.display()
+    );
     let mut base = vec![Layer::shell()?];
     for number in 0..LAYERS {
         base.push(Layer::from_script(&format!("mkdir {number}; {pieces} - {number}/"))?);
@@ -94,7 +103,8 @@ fn put_images(registry: &Registry, mb: usize) -> Result<usize> {
     registry.put_image("large:base", &Vec::from_iter(&base))?;
     for number in 0..VARIANTS {
         let own = Layer::from_script("head -c 1MB /dev/urandom >own")?;
-        registry.put_image(&format!("large:{number}"), &Vec::from_iter(base.iter().chain([&own])))?;
+        registry
+            .put_image(&format!("large:{number}"), &Vec::from_iter(base.iter().chain([&own])))?;
     }
     Ok(base.iter().map(|layer| layer.blob.len()).sum())
 }

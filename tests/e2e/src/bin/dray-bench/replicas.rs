@@ -1,10 +1,12 @@
 //! Benchmarks the time from `apply` until many replicas are all running.
 
-use crate::report::BenchReport;
+use std::time::Instant;
+
 use anyhow::Result;
 use dray_e2e::cluster::{ClusterSize, with_cluster};
 use dray_e2e::manifest::{COUNTER_SCRIPT, shell, without_min_ready};
-use std::time::Instant;
+
+use crate::report::BenchReport;
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 
@@ -20,7 +22,10 @@ pub(crate) fn measure(count: u32, report: &mut BenchReport) -> Result<()> {
         }
         let started = Instant::now();
         let manifest = without_min_ready(&shell("many", count, COUNTER_SCRIPT));
-        cluster.ctl_with_stdin(&["apply", "-f", "-", "--wait", "--timeout", "120s"], manifest.as_bytes())?;
+        cluster.ctl_with_stdin(
+            &["apply", "-f", "-", "--wait", "--timeout", "120s"],
+            manifest.as_bytes(),
+        )?;
         took = started.elapsed().as_secs_f64();
         Ok(())
     })?;

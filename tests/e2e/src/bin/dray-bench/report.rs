@@ -18,7 +18,8 @@ struct Metric {
     unit: &'static str,
     /// Number of samples.
     runs: Option<usize>,
-    /// The statistic that `value` represents: `median`, `p99`, or `maximum` for fewer than 100 samples.
+    /// The statistic that `value` represents: `median`, `p99`, or `maximum` for fewer than 100
+    /// samples.
     quantile: Option<&'static str>,
     /// The first baseline's value, from the same run.
     baseline: Option<f64>,
@@ -74,11 +75,17 @@ impl Metric {
         figure.compared_with(share, peers)
     }
 
-    /// Adds a comparison with the `share` quantile of each baseline. Skips baselines without samples.
+    /// Adds a comparison with the `share` quantile of each baseline. Skips baselines without
+    /// samples.
     fn compared_with(self, share: f64, peers: &[BaselineSamples<'_>]) -> Metric {
         let beside = |peer: &BaselineSamples<'_>| {
             let theirs = percentile(peer.values, share);
-            Comparison { name: peer.name, value: theirs, ratio: self.value / theirs, runs: peer.values.len() }
+            Comparison {
+                name: peer.name,
+                value: theirs,
+                ratio: self.value / theirs,
+                runs: peer.values.len(),
+            }
         };
         let peers: Vec<Comparison> =
             peers.iter().filter(|peer| !peer.values.is_empty()).map(beside).collect();
@@ -90,10 +97,12 @@ impl Metric {
     fn row(&self) -> [String; 7] {
         let number = |value: f64| format!("{value:.2}");
         let runs = self.runs.map(|runs| format!("{} of {runs}", self.quantile.unwrap_or("median")));
-        let beside = |peer: &Comparison| format!("{} {:.2} (n={})", peer.name, peer.value, peer.runs);
+        let beside =
+            |peer: &Comparison| format!("{} {:.2} (n={})", peer.name, peer.value, peer.runs);
         let peers: Vec<String> = self.peers.iter().map(beside).collect();
         let ratios: Vec<String> = self.peers.iter().map(|peer| number(peer.ratio)).collect();
-        let cells = [self.name.clone(), number(self.value), self.unit.to_owned(), runs.unwrap_or_default()];
+        let cells =
+            [self.name.clone(), number(self.value), self.unit.to_owned(), runs.unwrap_or_default()];
         let [name, value, unit, runs] = cells;
         let bar = self.threshold.map(number).unwrap_or_default();
         [name, value, unit, runs, peers.join("\n"), ratios.join("\n"), bar]
@@ -106,7 +115,8 @@ impl BenchReport {
         self.push(Metric::new(name, unit, value));
     }
 
-    /// Adds a value and compares it with the baselines' medians. Pass the most comparable baseline first.
+    /// Adds a value and compares it with the baselines' medians. Pass the most comparable baseline
+    /// first.
     pub(crate) fn add_compared(
         &mut self,
         name: &str,
@@ -117,9 +127,14 @@ impl BenchReport {
         self.push(Metric::new(name, unit, value).compared_with(0.5, peers));
     }
 
-    /// Adds the p50 and p99 of samples in milliseconds, compared with the baselines. Pass the most comparable
-    /// baseline first.
-    pub(crate) fn add_percentiles(&mut self, name: &str, values: &[f64], peers: &[BaselineSamples<'_>]) {
+    /// Adds the p50 and p99 of samples in milliseconds, compared with the baselines. Pass the most
+    /// comparable baseline first.
+    pub(crate) fn add_percentiles(
+        &mut self,
+        name: &str,
+        values: &[f64],
+        peers: &[BaselineSamples<'_>],
+    ) {
         for (suffix, share) in [("p50", 0.5), ("p99", 0.99)] {
             self.push(Metric::of(&format!("{name}.{suffix}"), values, share, peers));
         }
@@ -141,7 +156,8 @@ impl BenchReport {
         self.0.iter().find(|figure| figure.name == name).map(|figure| figure.value)
     }
 
-    /// Records `most` as the threshold of an existing metric, and returns whether the metric exceeds it.
+    /// Records `most` as the threshold of an existing metric, and returns whether the metric
+    /// exceeds it.
     pub(crate) fn exceeds(&mut self, name: &str, max: f64) -> bool {
         let figure = self.0.iter_mut().find(|figure| figure.name == name);
         figure.is_some_and(|figure| {
@@ -178,7 +194,8 @@ pub(crate) fn median(values: &[f64]) -> f64 {
     percentile(values, 0.5)
 }
 
-/// Names the statistic that a percentile of `count` samples amounts to. With few samples, p99 is the maximum.
+/// Names the statistic that a percentile of `count` samples amounts to. With few samples, p99 is
+/// the maximum.
 fn quantile(count: usize, share: f64) -> &'static str {
     if share <= 0.5 {
         "median"
@@ -222,9 +239,12 @@ mod tests {
 
     #[test]
     fn p99_of_few_samples_is_labeled_maximum() {
-        for (count, share, name) in
-            [(50, 0.5, "median"), (1, 0.99, "maximum"), (50, 0.99, "maximum"), (99, 0.99, "maximum")]
-        {
+        for (count, share, name) in [
+            (50, 0.5, "median"),
+            (1, 0.99, "maximum"),
+            (50, 0.99, "maximum"),
+            (99, 0.99, "maximum"),
+        ] {
             assert_eq!(quantile(count, share), name, "{share} of {count}");
         }
         assert_eq!(quantile(100, 0.99), "p99");
@@ -236,7 +256,15 @@ mod tests {
         let peers = peers.map(|(name, values)| BaselineSamples { name, values });
         let figure = Metric::of("x", &[10.0, 10.0, 10.0], 0.5, &peers);
         assert_eq!((figure.baseline, figure.ratio), (Some(20.0), Some(0.5)));
-        let row = ["x", "10.00", "ms", "median of 3", "near 20.00 (n=1)\nfar 40.00 (n=2)", "0.50\n0.25", ""];
+        let row = [
+            "x",
+            "10.00",
+            "ms",
+            "median of 3",
+            "near 20.00 (n=1)\nfar 40.00 (n=2)",
+            "0.50\n0.25",
+            "",
+        ];
         assert_eq!(figure.row(), row);
     }
 }

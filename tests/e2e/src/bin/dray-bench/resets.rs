@@ -1,12 +1,14 @@
-//! Counts connection errors of clients that keep connecting and disconnecting while their server is migrated
-//! back and forth.
+//! Counts connection errors of clients that keep connecting and disconnecting while their server is
+//! migrated back and forth.
 
-use crate::migrations::BenchPlan;
-use crate::report::BenchReport;
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result};
 use dray_e2e::cluster::{Cluster, ClusterSize, with_cluster};
 use dray_e2e::manifest::load;
-use std::time::{Duration, Instant};
+
+use crate::migrations::BenchPlan;
+use crate::report::BenchReport;
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
 /// Number of connections after which the benchmark stops.

@@ -1,17 +1,19 @@
-//! Benchmarks how large a cluster three schedulers can handle, using hollow nodes with ten tasks each on one
-//! machine. The schedulers can't distinguish hollow nodes from real ones, so sessions, assignments, reports
-//! and the Raft log are realistic.
+//! Benchmarks how large a cluster three schedulers can handle, using hollow nodes with ten tasks
+//! each on one machine. The schedulers can't distinguish hollow nodes from real ones, so sessions,
+//! assignments, reports and the Raft log are realistic.
 
-use crate::etcd::EtcdWrites;
-use crate::report::{BenchReport, median, millis};
-use anyhow::{Context, Result, ensure};
-use dray_e2e::cluster::built_binary;
-use dray_local::Layout;
-use serde_json::{Value, json};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use dray_e2e::cluster::built_binary;
+use dray_local::Layout;
+use serde_json::{Value, json};
+
+use crate::etcd::EtcdWrites;
+use crate::report::{BenchReport, median, millis};
 
 pub(crate) const TASKS_PER_NODE: u32 = 10;
 /// Number of workloads that the tasks are spread over.
@@ -37,11 +39,22 @@ pub(crate) fn measure(nodes: u32, etcd: &EtcdWrites, report: &mut BenchReport) -
     let started = Instant::now();
     cluster.run_tasks(total)?;
     let rate = f64::from(total) / started.elapsed().as_secs_f64();
-    report.add_compared(&format!("scale.assigned_per_s.{nodes}"), "1/s", rate, &[etcd.throughput()]);
+    report.add_compared(
+        &format!("scale.assigned_per_s.{nodes}"),
+        "1/s",
+        rate,
+        &[etcd.throughput()],
+    );
 
     cluster.apply(&[workload("probe", 1)])?;
-    let took = (0..CHANGES).map(|change| cluster.time_scale_up(change)).collect::<Result<Vec<f64>>>()?;
-    report.add_compared(&format!("scale.change.p50.{nodes}"), "ms", median(&took), &[etcd.latency()]);
+    let took =
+        (0..CHANGES).map(|change| cluster.time_scale_up(change)).collect::<Result<Vec<f64>>>()?;
+    report.add_compared(
+        &format!("scale.change.p50.{nodes}"),
+        "ms",
+        median(&took),
+        &[etcd.latency()],
+    );
     let (leader, follower) = cluster.schedulers()?;
     report.add(&format!("scale.memory.leader.{nodes}"), "MiB", memory_mib(leader.1)?);
     report.add(&format!("scale.memory.follower.{nodes}"), "MiB", memory_mib(follower.1)?);
@@ -55,7 +68,8 @@ pub(crate) fn measure(nodes: u32, etcd: &EtcdWrites, report: &mut BenchReport) -
     Ok(())
 }
 
-/// Times `scale --no-wait` of a workload with 10,000 tasks, which changes the assignments of 1,000 nodes.
+/// Times `scale --no-wait` of a workload with 10,000 tasks, which changes the assignments of 1,000
+/// nodes.
 pub(crate) fn measure_largest_workload(etcd: &EtcdWrites, report: &mut BenchReport) -> Result<()> {
     const REPLICAS_MAX: u32 = 10_000;
 
@@ -77,7 +91,8 @@ pub(crate) fn measure_largest_workload(etcd: &EtcdWrites, report: &mut BenchRepo
 
 impl HollowCluster {
     pub(crate) fn new(nodes: u32) -> Result<HollowCluster> {
-        let cluster = HollowCluster { dir: tempfile::tempdir()?, clusterctl: built_binary("clusterctl")? };
+        let cluster =
+            HollowCluster { dir: tempfile::tempdir()?, clusterctl: built_binary("clusterctl")? };
         // Otherwise, the port forwarder would watch every write. Nobody watches etcd.
         cluster.ctl(&[
             "local",
@@ -100,7 +115,8 @@ impl HollowCluster {
 
     /// Creates `total` tasks, and waits until they run.
     pub(crate) fn run_tasks(&self, total: u32) -> Result<()> {
-        let manifests = (0..WORKLOADS).map(|number| workload(&format!("w{number}"), total / WORKLOADS));
+        let manifests =
+            (0..WORKLOADS).map(|number| workload(&format!("w{number}"), total / WORKLOADS));
         self.apply(&manifests.collect::<Vec<_>>())?;
         self.wait_until_running(total)
     }
@@ -127,7 +143,11 @@ impl HollowCluster {
 
     pub(crate) fn ctl(&self, arguments: &[&str]) -> Result<Vec<u8>> {
         let output = self.command(arguments).stdin(Stdio::null()).output()?;
-        ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{arguments:?}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(output.stdout)
     }
 
@@ -142,16 +162,28 @@ impl HollowCluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()?;
-        child.stdin.take().context("stdin of clusterctl apply is not piped")?.write_all(text.as_bytes())?;
+        child
+            .stdin
+            .take()
+            .context("stdin of clusterctl apply is not piped")?
+            .write_all(text.as_bytes())?;
         ensure!(child.wait()?.success(), "clusterctl apply failed");
         Ok(())
     }
 
-    /// Scales up by one replica and returns the milliseconds until the new task runs, including `clusterctl`
-    /// startup.
+    /// Scales up by one replica and returns the milliseconds until the new task runs, including
+    /// `clusterctl` startup.
     fn time_scale_up(&self, number: u32) -> Result<f64> {
         let started = Instant::now();
-        self.ctl(&["scale", "probe", "--replicas", &(number + 2).to_string(), "--wait", "--timeout", "60s"])?;
+        self.ctl(&[
+            "scale",
+            "probe",
+            "--replicas",
+            &(number + 2).to_string(),
+            "--wait",
+            "--timeout",
+            "60s",
+        ])?;
         Ok(millis(u64::try_from(started.elapsed().as_micros())?))
     }
 
@@ -168,7 +200,8 @@ impl HollowCluster {
     /// Returns the name and PID of the first daemon in `local status` whose `key` equals `value`.
     fn member(&self, key: &str, value: &str) -> Result<(String, u64)> {
         let status: Value = serde_json::from_slice(&self.ctl(&["local", "status", "-o", "json"])?)?;
-        let mut members = status.as_array().or_else(|| status["items"].as_array()).into_iter().flatten();
+        let mut members =
+            status.as_array().or_else(|| status["items"].as_array()).into_iter().flatten();
         let found = members.find(|member| member[key] == value);
         let found = found.with_context(|| format!("no daemon found with {key}={value}"))?;
         let name = found["name"].as_str().unwrap_or_default().to_owned();
@@ -215,7 +248,9 @@ pub(crate) fn resident_mib(pid: u64) -> Result<f64> {
 
 fn status_mib(pid: u64, field: &str) -> Result<f64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib =
-        status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok());
-    kib.map(|kib: f64| kib / 1024.0).with_context(|| format!("{field} not found in the process status"))
+    let kib = status
+        .lines()
+        .find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok());
+    kib.map(|kib: f64| kib / 1024.0)
+        .with_context(|| format!("{field} not found in the process status"))
 }

@@ -1,11 +1,13 @@
 //! Measures what a Prometheus scrape costs the agent of a full node.
 
-use crate::report::BenchReport;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{ClusterSize, with_cluster};
 use dray_e2e::manifest::shell;
 use dray_e2e::wait;
-use std::time::Duration;
+
+use crate::report::BenchReport;
 
 const TASKS: u32 = 200;
 const SCRAPES: usize = 50;

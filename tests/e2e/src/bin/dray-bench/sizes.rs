@@ -37,7 +37,9 @@ struct Case<'a> {
 
 pub(crate) fn measure(plan: &BenchPlan, report: &mut BenchReport) -> Result<()> {
     for (name, run) in CASES.into_iter().filter(|(name, _)| plan.includes(name)) {
-        with_limits("bench", SIZE, ("2", "10Gi"), |cluster| run(&mut Case { name, cluster, plan, report }))?;
+        with_limits("bench", SIZE, ("2", "10Gi"), |cluster| {
+            run(&mut Case { name, cluster, plan, report })
+        })?;
     }
     Ok(())
 }
@@ -48,7 +50,8 @@ fn many_files(case: &mut Case<'_>) -> Result<()> {
     case.start(LARGE, &redis)?;
     case.start(SMALL, &redis)?;
 
-    let fill = "for dir in $(seq 1000); do mkdir -p /many/$dir; for file in $(seq 100); do echo >/many/$dir/$file; done; done";
+    let fill = "for dir in $(seq 1000); do mkdir -p /many/$dir; for file in $(seq 100); do echo \
+                >/many/$dir/$file; done; done";
     case.cluster.ctl(&["exec", LARGE, "--", "sh", "-ec", fill])?;
     case.under_counters()
 }
@@ -93,7 +96,10 @@ impl Case<'_> {
         })
     }
 
-    fn take_turns(&mut self, mut migrate: impl FnMut(&str) -> Result<(Sample, ClientStats)>) -> Result<()> {
+    fn take_turns(
+        &mut self,
+        mut migrate: impl FnMut(&str) -> Result<(Sample, ClientStats)>,
+    ) -> Result<()> {
         let mut times = [Vec::new(), Vec::new()];
         for _ in self.turns() {
             for (task, times) in [LARGE, SMALL].into_iter().zip(&mut times) {
@@ -101,7 +107,8 @@ impl Case<'_> {
                 ensure!(clients.errors.is_empty(), "the client saw errors: {:?}", clients.errors);
 
                 let downtime_us = clients.max_latency_us(during_us.start, during_us.end);
-                let turn = [downtime_us, migration.freeze_us, during_us.end - during_us.start].map(millis);
+                let turn =
+                    [downtime_us, migration.freeze_us, during_us.end - during_us.start].map(millis);
                 println!(
                     "{task}: {turn:.0?} ms, {} rounds, throttled by {} %",
                     migration.rounds.len(),
@@ -115,7 +122,12 @@ impl Case<'_> {
             let [large, small] =
                 times.each_ref().map(|all| Vec::from_iter(all.iter().map(|turn| turn[index])));
             let small = BaselineSamples { name: "small", values: &small };
-            self.report.add_compared(&format!("{}.{metric}", self.name), "ms", median(&large), &[small]);
+            self.report.add_compared(
+                &format!("{}.{metric}", self.name),
+                "ms",
+                median(&large),
+                &[small],
+            );
         }
         Ok(())
     }

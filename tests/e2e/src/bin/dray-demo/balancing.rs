@@ -1,22 +1,24 @@
-//! Load-balancing demo: three services share one small node. As their load rises, latency climbs until the
-//! balancer migrates tasks away.
+//! Load-balancing demo: three services share one small node. As their load rises, latency climbs
+//! until the balancer migrates tasks away.
 
-use crate::chart::{Timeline, svg};
-use anyhow::{Context, Result, anyhow, ensure};
-use dray_e2e::client::{connect_from, read_integer};
-use dray_e2e::cluster::{Cluster, ClusterSize, repository, with_limits};
-use dray_e2e::manifest::redis;
-use serde_json::Value;
 use std::io::{BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::ops::Range;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, anyhow, ensure};
+use dray_e2e::client::{connect_from, read_integer};
+use dray_e2e::cluster::{Cluster, ClusterSize, repository, with_limits};
+use dray_e2e::manifest::redis;
+use serde_json::Value;
+
+use crate::chart::{Timeline, svg};
+
 const SERVICES: [&str; 3] = ["cart", "search", "profile"];
 const NODE_CPU: &str = "400m";
-/// CPU time per request. The next two constants are each client's request interval before and after the load
-/// rises.
+/// CPU time per request. The next two constants are each client's request interval before and after
+/// the load rises.
 const REQUEST_CPU: Duration = Duration::from_millis(3);
 const CALM_PERIOD: Duration = Duration::from_millis(60);
 const BUSY_PERIOD: Duration = Duration::from_millis(13);
@@ -44,7 +46,9 @@ pub(crate) fn run(name: &str, log: &dyn Fn(&str)) -> Result<String> {
 fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Vec<TcpStream>> {
     cluster.import("redis")?;
     cluster.ctl(&["balancer", "--mode", "auto"])?;
-    let others = |verb| ["node-2", "node-3"].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop));
+    let others = |verb| {
+        ["node-2", "node-3"].iter().try_for_each(|node| cluster.ctl(&[verb, node]).map(drop))
+    };
     others("cordon")?;
     let connect = |name: &&str| {
         cluster.apply(&redis(1, "60s").replacen("name: redis", &format!("name: {name}"), 1))?;
@@ -68,8 +72,10 @@ fn record(cluster: &Cluster, streams: &[TcpStream], log: &dyn Fn(&str)) -> Resul
     let started = Instant::now();
     let mut timeline = Timeline { rise_s: RISE_S, end_s: END_S, ..Timeline::default() };
     scope(|scope| {
-        let clients: Vec<_> =
-            streams.iter().map(|stream| scope.spawn(move || run_client(stream, loops, started))).collect();
+        let clients: Vec<_> = streams
+            .iter()
+            .map(|stream| scope.spawn(move || run_client(stream, loops, started)))
+            .collect();
         watch(cluster, started, &mut timeline, log)?;
         for client in clients {
             timeline.latencies.extend(
@@ -84,7 +90,12 @@ fn record(cluster: &Cluster, streams: &[TcpStream], log: &dyn Fn(&str)) -> Resul
 }
 
 /// Records node CPU usage and completed migrations until the scenario ends.
-fn watch(cluster: &Cluster, started: Instant, timeline: &mut Timeline, log: &dyn Fn(&str)) -> Result<()> {
+fn watch(
+    cluster: &Cluster,
+    started: Instant,
+    timeline: &mut Timeline,
+    log: &dyn Fn(&str),
+) -> Result<()> {
     let mut has_risen = false;
     while started.elapsed().as_secs_f32() < END_S {
         sleep(Duration::from_secs(2));
@@ -97,9 +108,14 @@ fn watch(cluster: &Cluster, started: Instant, timeline: &mut Timeline, log: &dyn
             100 * node["used"]["cpuMillis"].as_u64().unwrap_or(0)
                 / node["capacity"]["cpuMillis"].as_u64().unwrap_or(1)
         };
-        timeline.loads.push((at_s, nodes["items"].as_array().into_iter().flatten().map(percent).collect()));
-        for migration in
-            cluster.migrations()?.iter().filter(|one| one.phase == "cleaned").skip(timeline.migrations.len())
+        timeline
+            .loads
+            .push((at_s, nodes["items"].as_array().into_iter().flatten().map(percent).collect()));
+        for migration in cluster
+            .migrations()?
+            .iter()
+            .filter(|one| one.phase == "cleaned")
+            .skip(timeline.migrations.len())
         {
             let what = format!("{} to {}", migration.task, migration.target);
             log(&format!(
@@ -113,26 +129,30 @@ fn watch(cluster: &Cluster, started: Instant, timeline: &mut Timeline, log: &dyn
     Ok(())
 }
 
-/// Sends one request that makes Redis burn CPU and increment a counter. Returns the counter and the latency.
+/// Sends one request that makes Redis burn CPU and increment a counter. Returns the counter and the
+/// latency.
 fn request(mut stream: &TcpStream, loops: u64) -> Result<(u64, Duration)> {
     let script = format!("local x=0 for i=1,{loops} do x=x+i end return redis.call('incr','n')");
     let started = Instant::now();
-    stream
-        .write_all(format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len()).as_bytes())?;
+    stream.write_all(
+        format!("*3\r\n$4\r\nEVAL\r\n${}\r\n{script}\r\n$1\r\n0\r\n", script.len()).as_bytes(),
+    )?;
     Ok((read_integer(&mut BufReader::new(stream))?, started.elapsed()))
 }
 
 /// Returns the number of script iterations that take [`REQUEST_CPU`] on this machine.
 fn calibrate(stream: &TcpStream) -> Result<u64> {
     const LOOPS: u64 = 300_000;
-    let timed =
-        |_| request(stream, LOOPS).map(|(_, took)| took).inspect(|_| sleep(Duration::from_millis(30)));
+    let timed = |_| {
+        request(stream, LOOPS).map(|(_, took)| took).inspect(|_| sleep(Duration::from_millis(30)))
+    };
     let mut times = (0..15).map(timed).collect::<Result<Vec<_>>>()?;
     times.sort();
     Ok(u64::try_from(u128::from(LOOPS) * REQUEST_CPU.as_micros() / times[3].as_micros().max(1))?)
 }
 
-/// Sends requests at a fixed rate. Returns each request's send time in seconds and latency in milliseconds.
+/// Sends requests at a fixed rate. Returns each request's send time in seconds and latency in
+/// milliseconds.
 fn run_client(stream: &TcpStream, loops: u64, started: Instant) -> Result<Vec<(f32, f32)>> {
     let mut latencies = Vec::new();
     let mut last = None;
@@ -154,13 +174,22 @@ fn run_client(stream: &TcpStream, loops: u64, started: Instant) -> Result<Vec<(f
 }
 
 fn summarize(timeline: &Timeline) -> Result<String> {
-    let first_s = timeline.migrations.first().context("the load balancer did not migrate any task")?.0;
-    let phases: [(&str, Range<f32>); 3] =
-        [("normal", 5.0..RISE_S), ("overloaded", RISE_S..first_s - 3.0), ("balanced", END_S - 10.0..END_S)];
-    println!("\n{:<12}{:>8}{:>8}{:>8}{:>14}", "CPU usage", "node-1", "node-2", "node-3", "p99 latency");
+    let first_s =
+        timeline.migrations.first().context("the load balancer did not migrate any task")?.0;
+    let phases: [(&str, Range<f32>); 3] = [
+        ("normal", 5.0..RISE_S),
+        ("overloaded", RISE_S..first_s - 3.0),
+        ("balanced", END_S - 10.0..END_S),
+    ];
+    println!(
+        "\n{:<12}{:>8}{:>8}{:>8}{:>14}",
+        "CPU usage", "node-1", "node-2", "node-3", "p99 latency"
+    );
     for (name, period) in &phases {
-        let load = timeline.loads.iter().rfind(|(at_s, _)| period.contains(at_s)).map(|(_, load)| load);
-        let cells: String = load.into_iter().flatten().map(|percent| format!("{percent:>7}%")).collect();
+        let load =
+            timeline.loads.iter().rfind(|(at_s, _)| period.contains(at_s)).map(|(_, load)| load);
+        let cells: String =
+            load.into_iter().flatten().map(|percent| format!("{percent:>7}%")).collect();
         println!("{name:<12}{cells}{:>11.1} ms", timeline.p99_ms(period));
     }
     println!();

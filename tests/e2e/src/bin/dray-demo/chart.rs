@@ -1,5 +1,5 @@
-//! Renders the load-balancing demo as an SVG chart: CPU usage per node on top, p99 latency below, and a
-//! marker for each migration.
+//! Renders the load-balancing demo as an SVG chart: CPU usage per node on top, p99 latency below,
+//! and a marker for each migration.
 
 use std::ops::Range;
 
@@ -18,8 +18,12 @@ pub(crate) struct Timeline {
 
 impl Timeline {
     pub(crate) fn p99_ms(&self, period: &Range<f32>) -> f32 {
-        let mut all: Vec<f32> =
-            self.latencies.iter().filter(|(at_s, _)| period.contains(at_s)).map(|(_, ms)| *ms).collect();
+        let mut all: Vec<f32> = self
+            .latencies
+            .iter()
+            .filter(|(at_s, _)| period.contains(at_s))
+            .map(|(_, ms)| *ms)
+            .collect();
         all.sort_by(f32::total_cmp);
         all.get(all.len() * 99 / 100).copied().unwrap_or(0.0)
     }
@@ -46,8 +50,9 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
     };
     let starts = std::iter::successors(Some(0.0), |at_s| Some(at_s + BUCKET_S))
         .take_while(|at_s| *at_s < timeline.end_s);
-    let p99: Vec<_> =
-        starts.map(|at_s| (at_s + BUCKET_S / 2.0, timeline.p99_ms(&(at_s..at_s + BUCKET_S)))).collect();
+    let p99: Vec<_> = starts
+        .map(|at_s| (at_s + BUCKET_S / 2.0, timeline.p99_ms(&(at_s..at_s + BUCKET_S))))
+        .collect();
     let most_ms = (p99.iter().map(|(_, ms)| *ms).fold(1.0, f32::max) / 10.0).ceil() * 10.0;
     let mut parts = vec![line(p99, 350.0, most_ms, r##"stroke="#222" stroke-width="2""##)];
     for (title, bottom, top) in [
@@ -67,8 +72,11 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
         ]);
     }
     for (node, color) in COLORS.iter().enumerate() {
-        let points =
-            timeline.loads.iter().filter_map(|(at_s, load)| Some((*at_s, *load.get(node)? as f32))).collect();
+        let points = timeline
+            .loads
+            .iter()
+            .filter_map(|(at_s, load)| Some((*at_s, *load.get(node)? as f32)))
+            .collect();
         parts.push(line(points, 190.0, 100.0, &format!(r#"stroke="{color}" stroke-width="2""#)));
         parts.push(text(748.0, 90.0 + 18.0 * node as f32, color, &format!("node-{}", node + 1)));
     }
@@ -90,5 +98,8 @@ pub(crate) fn svg(timeline: &Timeline) -> String {
         ]);
     }
     let head = r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 800 375" font-family="sans-serif" font-size="12">"#;
-    format!("{head}\n<rect width=\"800\" height=\"375\" fill=\"white\"/>\n{}\n</svg>\n", parts.join("\n"))
+    format!(
+        "{head}\n<rect width=\"800\" height=\"375\" fill=\"white\"/>\n{}\n</svg>\n",
+        parts.join("\n")
+    )
 }

@@ -1,14 +1,16 @@
-//! PostgreSQL demo: while pgbench runs, the database's node is drained, and then the node it migrated to.
+//! PostgreSQL demo: while pgbench runs, the database's node is drained, and then the node it
+//! migrated to.
 
-use crate::scenario::{QUIET_PERIOD, ScenarioResult, TimedMigration};
 use anyhow::{Context, Result, ensure};
 use dray_e2e::app_fixture::{AppFixture, CLIENT_TASK};
 use dray_e2e::client::ClientStats;
 use dray_e2e::cluster::{Cluster, repository};
 use dray_e2e::postgres::{
-    CONNECTIONS, DatabaseTotals, check_files, init_pgbench, pgbench_script, pgbench_stats, query_totals,
-    verify_consistency,
+    CONNECTIONS, DatabaseTotals, check_files, init_pgbench, pgbench_script, pgbench_stats,
+    query_totals, verify_consistency,
 };
+
+use crate::scenario::{QUIET_PERIOD, ScenarioResult, TimedMigration};
 
 const TASK: &str = "postgres-0";
 /// pgbench scale factor, which gives 75 MB of tables and indexes.
@@ -24,7 +26,8 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<ScenarioResul
     // Attach pgbench's output, which also helps explain a failed migration.
     let printed = client.stop();
     let migrations = migrations.with_context(|| format!("pgbench: {printed:?}"))?;
-    log("pgbench finished; verifying account balances with SQL, and every table and index with pg_amcheck");
+    log("pgbench finished; verifying account balances with SQL, and every table and index with \
+         pg_amcheck");
     let totals = query_totals(&stage)?;
     let tally = pgbench_stats(&stage, &printed?, totals)?;
     verify_consistency(&tally, totals)?;
@@ -63,7 +66,11 @@ fn start<'c>(cluster: &'c Cluster, log: &dyn Fn(&str)) -> Result<AppFixture<'c>>
     Ok(stage)
 }
 
-fn drain_twice(cluster: &Cluster, stage: &AppFixture<'_>, log: &dyn Fn(&str)) -> Result<Vec<TimedMigration>> {
+fn drain_twice(
+    cluster: &Cluster,
+    stage: &AppFixture<'_>,
+    log: &dyn Fn(&str),
+) -> Result<Vec<TimedMigration>> {
     let mut moves = Vec::new();
     for _way in ["there", "back"] {
         std::thread::sleep(QUIET_PERIOD);
@@ -85,7 +92,8 @@ fn drain(cluster: &Cluster, stage: &AppFixture<'_>, log: &dyn Fn(&str)) -> Resul
 
 fn format_counts(tally: &ClientStats, totals: DatabaseTotals) -> String {
     format!(
-        "{} transactions over {CONNECTIONS} connections; the history table has {} rows and the balances match",
+        "{} transactions over {CONNECTIONS} connections; the history table has {} rows and the \
+         balances match",
         tally.requests, totals.transactions
     )
 }

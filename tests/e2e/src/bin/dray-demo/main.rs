@@ -1,6 +1,7 @@
-//! End-to-end demo in four scenarios. First, the load balancer relieves an overloaded node. Second, Redis is
-//! migrated to another node and back under a single-connection client, with the Raft leader killed in
-//! between. Third, PostgreSQL is drained off a node and back under pgbench. Fourth, every node reboots under load.
+//! End-to-end demo in four scenarios. First, the load balancer relieves an overloaded node. Second,
+//! Redis is migrated to another node and back under a single-connection client, with the Raft
+//! leader killed in between. Third, PostgreSQL is drained off a node and back under pgbench.
+//! Fourth, every node reboots under load.
 
 mod balancing;
 mod chart;
@@ -10,12 +11,13 @@ mod redis;
 mod scenario;
 mod table;
 
+use std::process::ExitCode;
+use std::time::Instant;
+
 use anyhow::{Context, Result};
 use dray_e2e::cluster::{Cluster, ClusterSize, built_binaries_dir, with_cluster};
 use dray_e2e::interrupt;
 use scenario::ScenarioResult;
-use std::process::ExitCode;
-use std::time::Instant;
 
 const NAME: &str = "demo";
 const SIZE: ClusterSize = ClusterSize { schedulers: 3, nodes: 3 };
@@ -54,7 +56,8 @@ fn run() -> Result<()> {
         }
         Ok(())
     })?;
-    log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are left behind");
+    log("cleaned up: no processes, namespaces, mounts, cgroups, network links or addresses are \
+         left behind");
     print_summary(&balanced, &results, &rebooted);
     Ok(())
 }
@@ -72,7 +75,10 @@ fn exit_and_keep(cluster: &Cluster) -> Result<()> {
     cluster.ctl(&["balancer", "--mode", "auto"])?;
     let dir = cluster.dir().display();
     let binaries = built_binaries_dir()?;
-    println!("\nThe cluster is still up:\n  export DRAY_LOCAL_DIR={dir} PATH={}:$PATH", binaries.display());
+    println!(
+        "\nThe cluster is still up:\n  export DRAY_LOCAL_DIR={dir} PATH={}:$PATH",
+        binaries.display()
+    );
     println!(
         "  clusterctl ui            # the web console\n  clusterctl local down    # removes the cluster"
     );
@@ -80,7 +86,10 @@ fn exit_and_keep(cluster: &Cluster) -> Result<()> {
 }
 
 /// Runs the Redis and PostgreSQL scenarios, prints their statistics and verifies the results.
-fn run_migration_scenarios(cluster: &mut Cluster, log: &dyn Fn(&str)) -> Result<Vec<ScenarioResult>> {
+fn run_migration_scenarios(
+    cluster: &mut Cluster,
+    log: &dyn Fn(&str),
+) -> Result<Vec<ScenarioResult>> {
     let first = redis::run(cluster, log)?;
     cluster.up().context("failed to restart the killed scheduler")?;
     let second = database::run(cluster, log)?;

@@ -15,12 +15,14 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<String> {
     if repository().join("target/images/caddy.tar").exists() {
         cluster.import("caddy")?;
     }
-    log(
-        "clusterctl ingress enable; starting a web shop, PostgreSQL, pgbench and a task that calls an outside server",
-    );
+    log("clusterctl ingress enable; starting a web shop, PostgreSQL, pgbench and a task that \
+         calls an outside server");
     let load = Load { websockets: 100, transactions_per_second: 100, is_emulated: false };
     let report = promise::check(cluster, load, || {
-        log("clusterctl cluster reboot (simulated: a node loses its processes, mounts and network state)");
+        log(
+            "clusterctl cluster reboot (simulated: a node loses its processes, mounts and network \
+             state)",
+        );
         println!("\n{}", cluster.ctl(&["cluster", "reboot", "--timeout", "10m"])?);
         Ok(())
     })?;

@@ -1,11 +1,13 @@
-//! Redis demo: while a client increments a counter over one connection, Redis is migrated, the Raft leader is
-//! killed, and Redis is migrated back.
+//! Redis demo: while a client increments a counter over one connection, Redis is migrated, the Raft
+//! leader is killed, and Redis is migrated back.
 
-use crate::scenario::{QUIET_PERIOD, ScenarioResult, TimedMigration};
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result};
 use dray_e2e::client::{CounterClient, REQUEST_INTERVAL};
 use dray_e2e::cluster::{Cluster, repository};
-use std::time::{Duration, Instant};
+
+use crate::scenario::{QUIET_PERIOD, ScenarioResult, TimedMigration};
 
 const TASK: &str = "redis-0";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,15 +30,18 @@ pub(crate) fn run(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<ScenarioResul
     cluster.ctl(&["delete", "workload", "redis"])?;
     Ok(ScenarioResult {
         application: "Redis",
-        counts: format!("{} increments over 1 connection; the counter is {}", tally.requests, tally.last),
+        counts: format!(
+            "{} increments over 1 connection; the counter is {}",
+            tally.requests, tally.last
+        ),
         summary: format_summary(&killed),
         migrations,
         tally,
     })
 }
 
-/// Starts Redis, and a counter client on a third node. Returns the client, Redis's node and the migration
-/// target.
+/// Starts Redis, and a counter client on a third node. Returns the client, Redis's node and the
+/// migration target.
 fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<(CounterClient, String, String)> {
     log("clusterctl image import redis.tar");
     cluster.import("redis")?;
@@ -49,7 +54,8 @@ fn start(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<(CounterClient, String
     let watcher = others.next().context("cluster needs a third node")?;
     let client = cluster.start_counter_every(REQUEST_INTERVAL, TASK, &watcher)?;
     log(&format!(
-        "{TASK} is running on {} with IP {}; a client on {watcher} increments a counter over one TCP connection",
+        "{TASK} is running on {} with IP {}; a client on {watcher} increments a counter over one \
+         TCP connection",
         task.node, task.ip
     ));
     Ok((client, task.node, away))
@@ -67,7 +73,9 @@ fn kill_leader(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<String> {
     cluster.kill(&leader)?;
     let next = cluster.leader_after(&leader)?;
     let took = killed.elapsed().as_secs_f32();
-    log(&format!("kill -9 {leader} (the Raft leader); {next} was elected leader after {took:.1} s"));
+    log(&format!(
+        "kill -9 {leader} (the Raft leader); {next} was elected leader after {took:.1} s"
+    ));
     Ok(leader)
 }
 

@@ -1,11 +1,12 @@
 //! The results of one demo scenario: an application's migrations and what its clients observed.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::background::Background;
 use dray_e2e::client::{ClientStats, now_us};
 use dray_e2e::cluster::Cluster;
 use dray_e2e::view::Migration;
-use std::time::Duration;
 
 /// How long the clients run undisturbed before, between and after migrations.
 pub(crate) const QUIET_PERIOD: Duration = Duration::from_secs(2);
@@ -46,7 +47,9 @@ impl ScenarioResult {
     /// Returns the highest client latency outside of all migrations.
     pub(crate) fn max_normal_latency_us(&self) -> u64 {
         let apart = |at_us: u64, took_us: u64| {
-            self.migrations.iter().all(|moved| at_us > moved.until_us || at_us + took_us < moved.from_us)
+            self.migrations
+                .iter()
+                .all(|moved| at_us > moved.until_us || at_us + took_us < moved.from_us)
         };
         let outside = self.tally.stalls.iter().filter(|stall| apart(stall.at_us, stall.took_us));
         outside.map(|stall| stall.took_us).max().unwrap_or(0)
@@ -59,11 +62,17 @@ impl ScenarioResult {
 
     /// Formats the scenario's bullet point for the closing summary.
     pub(crate) fn summary_item(&self) -> String {
-        let longest = self.migrations.iter().map(|moved| self.downtime_us(moved)).max().unwrap_or(0);
-        format!("- {}\n  The longest downtime seen by a client was {} ms.", self.summary, longest / 1000)
+        let longest =
+            self.migrations.iter().map(|moved| self.downtime_us(moved)).max().unwrap_or(0);
+        format!(
+            "- {}\n  The longest downtime seen by a client was {} ms.",
+            self.summary,
+            longest / 1000
+        )
     }
 
-    /// Checks that clients saw no errors, no write was lost, and every migration reported statistics.
+    /// Checks that clients saw no errors, no write was lost, and every migration reported
+    /// statistics.
     pub(crate) fn verify(&self) -> Result<()> {
         let ClientStats { requests, last, errors, .. } = &self.tally;
         let program = self.application;
@@ -83,9 +92,11 @@ impl ScenarioResult {
     }
 }
 
-/// Runs `clusterctl ui` until the result is dropped, and prints its link. The demo also works without the console.
+/// Runs `clusterctl ui` until the result is dropped, and prints its link. The demo also works
+/// without the console.
 pub(crate) fn serve_console(cluster: &Cluster, log: &dyn Fn(&str)) -> Result<Background> {
-    let mut ui = Background::spawn(&cluster.command(&["ui", "--no-browser"])?, std::process::Stdio::null())?;
+    let mut ui =
+        Background::spawn(&cluster.command(&["ui", "--no-browser"])?, std::process::Stdio::null())?;
     match ui.first_line() {
         Ok(link) => log(&format!("watch this cluster in the web console: {link}")),
         Err(_) => log("no web console; `make console` builds it"),

@@ -1,8 +1,9 @@
 //! The demo's results table: one column per migration, with phase durations and statistics.
 
-use crate::scenario::{ScenarioResult, TimedMigration};
 use comfy_table::{Table, presets};
 use dray_e2e::view::Migration;
+
+use crate::scenario::{ScenarioResult, TimedMigration};
 
 const PHASES: [&str; 6] = ["reserved", "prepared", "frozen", "committed", "resumed", "cleaned"];
 
@@ -17,12 +18,16 @@ const STEPS: [(&str, &str); 3] = [
 pub(crate) fn build(results: &[ScenarioResult]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
-    let row = |name: &str, cell: &dyn Fn(&ScenarioResult, &TimedMigration) -> String| -> Vec<String> {
-        let cells = results.iter().flat_map(|act| act.migrations.iter().map(move |moved| cell(act, moved)));
+    let row = |name: &str,
+               cell: &dyn Fn(&ScenarioResult, &TimedMigration) -> String|
+     -> Vec<String> {
+        let cells =
+            results.iter().flat_map(|act| act.migrations.iter().map(move |moved| cell(act, moved)));
         std::iter::once(name.to_owned()).chain(cells).collect()
     };
-    let stat_row =
-        |name: &str, cell: &dyn Fn(&Migration) -> String| row(name, &|_, moved| cell(&moved.migration));
+    let stat_row = |name: &str, cell: &dyn Fn(&Migration) -> String| {
+        row(name, &|_, moved| cell(&moved.migration))
+    };
     table.set_header(stat_row("migration", &|m| {
         format!("{} {}\n{} → {}", m.name, m.task, m.source, m.target)
     }));
@@ -34,7 +39,9 @@ pub(crate) fn build(results: &[ScenarioResult]) -> Table {
     for (name, step) in STEPS {
         table.add_row(stat_row(name, &|m| step_duration(m, step)));
     }
-    table.add_row(row("downtime seen by clients", &|act, moved| format_latency(act.downtime_us(moved))));
+    table.add_row(row("downtime seen by clients", &|act, moved| {
+        format_latency(act.downtime_us(moved))
+    }));
     table.add_row(row("max latency outside migrations", &|act, _| {
         format_latency(act.max_normal_latency_us())
     }));

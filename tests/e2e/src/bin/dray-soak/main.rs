@@ -1,6 +1,11 @@
-//! Soak test (`make soak`): random migrations of mixed workloads on a real cluster, each with a random
-//! injected fault. Prints totals by fault and injection point. A failure can be reproduced from its seed, and
-//! its logs are kept.
+//! Soak test (`make soak`): random migrations of mixed workloads on a real cluster, each with a
+//! random injected fault. Prints totals by fault and injection point. A failure can be reproduced
+//! from its seed, and its logs are kept.
+
+use std::io::IsTerminal;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
@@ -12,10 +17,6 @@ use dray_e2e::unattended::{self, MachineFault};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use std::io::IsTerminal;
-use std::path::PathBuf;
-use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 /// Run random migrations with random fault injection
 #[derive(Debug, Parser)]
@@ -35,7 +36,8 @@ struct Arguments {
     /// Directory for the totals and the logs of failed migrations
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-    /// Instead, leave three machines alone for this long, under faults of power, disks, links, agents and firewalls
+    /// Instead, leave three machines alone for this long, under faults of power, disks, links,
+    /// agents and firewalls
     #[arg(long, value_name = "MINUTES")]
     unattended: Option<u64>,
     /// The faults of --unattended (default: all)
@@ -58,8 +60,11 @@ fn run(arguments: &Arguments) -> Result<()> {
     let name: &str = format!("soak-{}", arguments.first).leak();
     interrupt::teardown_on_signal(name)?;
     if let Some(minutes) = arguments.unattended {
-        let faults =
-            if arguments.faults.is_empty() { MachineFault::value_variants() } else { &arguments.faults };
+        let faults = if arguments.faults.is_empty() {
+            MachineFault::value_variants()
+        } else {
+            &arguments.faults
+        };
         return run_unattended(name, arguments.first, faults, Duration::from_secs(60 * minutes));
     }
 
@@ -91,8 +96,14 @@ fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Injects every given kind of fault in each round, in an order and on machines that the seed decides.
-fn run_unattended(name: &str, seed: u64, faults: &[MachineFault], duration: Duration) -> Result<()> {
+/// Injects every given kind of fault in each round, in an order and on machines that the seed
+/// decides.
+fn run_unattended(
+    name: &str,
+    seed: u64,
+    faults: &[MachineFault],
+    duration: Duration,
+) -> Result<()> {
     with_machines(name, |cluster| {
         unattended::deploy(cluster)?;
 
@@ -102,7 +113,8 @@ fn run_unattended(name: &str, seed: u64, faults: &[MachineFault], duration: Dura
         while Instant::now() < end {
             faults.shuffle(&mut rng);
             for &fault in faults.iter().take_while(|_| Instant::now() < end) {
-                let task = if rng.random_bool(0.5) { unattended::DATABASE_TASK } else { INGRESS_TASK };
+                let task =
+                    if rng.random_bool(0.5) { unattended::DATABASE_TASK } else { INGRESS_TASK };
                 let node = cluster.task(task)?.node;
                 let tasks: Vec<_> = cluster
                     .tasks()?

@@ -1,16 +1,18 @@
 //! Checks that clocks never go backwards and that timers expire on time.
 
-use crate::{KernelObject, sys};
-use anyhow::{Result, ensure};
 use std::fs::File;
 use std::io::Read;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
+
+use crate::{KernelObject, sys};
+
 /// A timer duration long enough that it never expires during a test.
 const LONG_TIMER: Duration = Duration::from_secs(36_000);
-/// Maximum accumulated timer drift. Timers pause during a restore but clocks don't, so each migration adds
-/// drift.
+/// Maximum accumulated timer drift. Timers pause during a restore but clocks don't, so each
+/// migration adds drift.
 const MAX_DRIFT: Duration = Duration::from_secs(60);
 const TIMER_PERIOD: Duration = Duration::from_millis(10);
 /// Tolerance for the delay between reading two clocks.
@@ -140,7 +142,10 @@ impl KernelObject for PeriodicTimer {
         let passed = sys::now(libc::CLOCK_MONOTONIC)? - self.began;
         let counted = TIMER_PERIOD * u32::try_from(self.expirations)?;
         ensure!(counted <= passed, "too many timer expirations: {counted:?} worth in {passed:?}");
-        ensure!(passed - counted <= MAX_DRIFT, "too few timer expirations: {counted:?} worth in {passed:?}");
+        ensure!(
+            passed - counted <= MAX_DRIFT,
+            "too few timer expirations: {counted:?} worth in {passed:?}"
+        );
         Ok(())
     }
 }

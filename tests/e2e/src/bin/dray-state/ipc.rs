@@ -1,11 +1,13 @@
 //! Checks for memfds, System V IPC and POSIX message queues.
 
-use crate::{KernelObject, sys};
-use anyhow::{Context, Result, ensure};
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::{KernelObject, sys};
 
 const SEALS: libc::c_int = libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_SEAL;
 const BYTES: usize = 64 * 1024;
@@ -29,7 +31,11 @@ impl KernelObject for SealedMemfd {
     fn check(&mut self) -> Result<()> {
         let mut bytes = vec![0; BYTES];
         self.file.read_exact_at(&mut bytes, 0)?;
-        ensure!(bytes.iter().all(|byte| *byte == self.round), "memfd is not filled with {}", self.round);
+        ensure!(
+            bytes.iter().all(|byte| *byte == self.round),
+            "memfd is not filled with {}",
+            self.round
+        );
         ensure!(sys::seals(self.file.as_fd())? == SEALS, "memfd seals changed");
         ensure!(self.file.set_len(1).is_err(), "sealed memfd can be truncated");
         self.round = self.round.wrapping_add(1);
@@ -55,13 +61,17 @@ impl Semaphores {
     }
 
     fn set(&self) -> Result<()> {
-        Ok((0..3).try_for_each(|number| sys::set_semaphore(self.set, number, self.round + number))?)
+        Ok((0..3)
+            .try_for_each(|number| sys::set_semaphore(self.set, number, self.round + number))?)
     }
 }
 
 impl KernelObject for Semaphores {
     fn check(&mut self) -> Result<()> {
-        ensure!(sys::semget(SEMAPHORE_KEY, 3)? == self.set, "key refers to a different semaphore set");
+        ensure!(
+            sys::semget(SEMAPHORE_KEY, 3)? == self.set,
+            "key refers to a different semaphore set"
+        );
         for number in 0..3 {
             let value = sys::semaphore(self.set, number)?;
             ensure!(
@@ -94,8 +104,9 @@ impl Segment {
 impl KernelObject for Segment {
     /// Checks the segment's contents, and that attaching it again by key maps the same memory.
     fn check(&mut self) -> Result<()> {
-        let all =
-            |words: &[AtomicU64], round: u64| words.iter().all(|word| word.load(Ordering::Relaxed) == round);
+        let all = |words: &[AtomicU64], round: u64| {
+            words.iter().all(|word| word.load(Ordering::Relaxed) == round)
+        };
         ensure!(all(self.words, self.round), "segment is not filled with {}", self.round);
         self.round += 1;
         for word in self.words.iter() {
@@ -131,7 +142,10 @@ impl KernelObject for SysvQueue {
         for kind in [3, 1, 5, 2, 4] {
             let text = sys::receive_message(self.queue, kind)
                 .with_context(|| format!("failed to receive the message of type {kind}"))?;
-            ensure!(text == [self.round; 64], "message of type {kind} has unexpected contents {text:?}");
+            ensure!(
+                text == [self.round; 64],
+                "message of type {kind} has unexpected contents {text:?}"
+            );
         }
         self.round = self.round.wrapping_add(1);
         self.send()
@@ -152,9 +166,9 @@ impl PosixQueue {
     }
 
     fn send(&self) -> Result<()> {
-        Ok([2, 9, 4]
-            .into_iter()
-            .try_for_each(|priority| sys::mq_send(self.queue.as_fd(), &[self.round; 10], priority))?)
+        Ok([2, 9, 4].into_iter().try_for_each(|priority| {
+            sys::mq_send(self.queue.as_fd(), &[self.round; 10], priority)
+        })?)
     }
 }
 

@@ -1,8 +1,8 @@
-//! A self-checking workload for migration tests that holds kernel objects (timers, signals, IPC) and always
-//! knows their expected state.
+//! A self-checking workload for migration tests that holds kernel objects (timers, signals, IPC)
+//! and always knows their expected state.
 //!
-//! It checks and changes every object ten times per second. Each output line includes all failures so far, so
-//! tests only need to read the last line.
+//! It checks and changes every object ten times per second. Each output line includes all failures
+//! so far, so tests only need to read the last line.
 
 mod clocks;
 mod ipc;
@@ -10,11 +10,12 @@ mod queues;
 mod signals;
 mod sys;
 
-use anyhow::{Context, Result, bail};
-use clap::Parser;
 use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use clap::Parser;
 
 const TICK: Duration = Duration::from_millis(100);
 

@@ -1,14 +1,16 @@
 //! Checks for file descriptors with pending data: eventfd, epoll, inotify, pipes and Unix sockets.
 
-use crate::{KernelObject, sys};
-use anyhow::{Context, Result, ensure};
-use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use std::fs::File;
 use std::io::{IoSlice, IoSliceMut, PipeReader, PipeWriter, Read, Write, pipe};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
+
+use crate::{KernelObject, sys};
 
 /// An eventfd with a known count.
 pub(crate) struct EventFdCounter {
@@ -61,9 +63,11 @@ impl EpollSet {
         let epoll = Epoll::new(EpollCreateFlags::empty())?;
         let mut writers = Vec::new();
         let mut readers = Vec::new();
-        for (key, more) in
-            KEYS.into_iter().zip([EpollFlags::empty(), EpollFlags::EPOLLET, EpollFlags::EPOLLONESHOT])
-        {
+        for (key, more) in KEYS.into_iter().zip([
+            EpollFlags::empty(),
+            EpollFlags::EPOLLET,
+            EpollFlags::EPOLLONESHOT,
+        ]) {
             let (reader, mut writer) = pipe()?;
             epoll.add(&reader, EpollEvent::new(EpollFlags::EPOLLIN | more, key))?;
             writer.write_all(b"x")?;
@@ -83,8 +87,8 @@ impl EpollSet {
 }
 
 impl KernelObject for EpollSet {
-    /// Checks that all three pipes are reported ready, then writes to each again and rearms the one-shot
-    /// descriptor.
+    /// Checks that all three pipes are reported ready, then writes to each again and rearms the
+    /// one-shot descriptor.
     fn check(&mut self) -> Result<()> {
         let mut all = KEYS;
         all.sort_unstable();
@@ -166,11 +170,13 @@ impl FullPipe {
 }
 
 impl KernelObject for FullPipe {
-    /// Reads one page, checks that it matches what was written 64 KiB earlier, and refills the pipe.
+    /// Reads one page, checks that it matches what was written 64 KiB earlier, and refills the
+    /// pipe.
     fn check(&mut self) -> Result<()> {
         let mut page = [0; 4096];
         self.reader.read_exact(&mut page)?;
-        let expected: Vec<u8> = (self.first..self.first + 1024).flat_map(u32::to_ne_bytes).collect();
+        let expected: Vec<u8> =
+            (self.first..self.first + 1024).flat_map(u32::to_ne_bytes).collect();
         ensure!(
             page[..] == expected[..],
             "pipe contents differ from what was written at word {}",
@@ -181,7 +187,8 @@ impl KernelObject for FullPipe {
     }
 }
 
-/// A Unix socket pair whose in-flight message holds the only reference to a file descriptor (`SCM_RIGHTS`).
+/// A Unix socket pair whose in-flight message holds the only reference to a file descriptor
+/// (`SCM_RIGHTS`).
 pub(crate) struct PassedFd {
     sender: UnixDatagram,
     receiver: UnixDatagram,
@@ -211,8 +218,12 @@ impl PassedFd {
         let mut text = [0; 8];
         let mut bytes = [IoSliceMut::new(&mut text)];
         let mut space = nix::cmsg_space!([libc::c_int; 1]);
-        let message =
-            recvmsg::<()>(self.receiver.as_raw_fd(), &mut bytes, Some(&mut space), MsgFlags::MSG_DONTWAIT)?;
+        let message = recvmsg::<()>(
+            self.receiver.as_raw_fd(),
+            &mut bytes,
+            Some(&mut space),
+            MsgFlags::MSG_DONTWAIT,
+        )?;
         let fd = message.cmsgs()?.find_map(|message| match message {
             ControlMessageOwned::ScmRights(fds) => fds.first().copied(),
             _ => None,

@@ -1,8 +1,10 @@
 //! Checks for pending signals.
 
-use crate::{KernelObject, sys};
-use anyhow::{Result, ensure};
 use std::os::fd::{AsFd, OwnedFd};
+
+use anyhow::{Result, ensure};
+
+use crate::{KernelObject, sys};
 
 /// Number of signals left queued between checks.
 const QUEUED_SIGNALS: usize = 3;
@@ -35,7 +37,10 @@ impl KernelObject for QueuedSignals {
     fn check(&mut self) -> Result<()> {
         for value in self.next..self.next + QUEUED_SIGNALS {
             let (found, sender) = sys::next_signal(self.fd.as_fd())?;
-            ensure!(usize::try_from(found) == Ok(value), "signal value is {found}, expected {value}");
+            ensure!(
+                usize::try_from(found) == Ok(value),
+                "signal value is {found}, expected {value}"
+            );
             ensure!(sender == std::process::id(), "signal has unexpected sender PID {sender}");
         }
         ensure!(sys::next_signal(self.fd.as_fd()).is_err(), "received more signals than were sent");

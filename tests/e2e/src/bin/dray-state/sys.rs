@@ -89,7 +89,8 @@ pub(crate) fn set_interval_timer(after: Duration) -> io::Result<()> {
     let mut setting = zeroed::<libc::itimerval>();
     setting.it_value.tv_sec = after.as_secs().cast_signed();
     // SAFETY: the kernel reads the setting.
-    checked(unsafe { libc::setitimer(libc::ITIMER_REAL, &raw const setting, std::ptr::null_mut()) }).map(drop)
+    checked(unsafe { libc::setitimer(libc::ITIMER_REAL, &raw const setting, std::ptr::null_mut()) })
+        .map(drop)
 }
 
 /// Returns the time until `ITIMER_REAL` expires.
@@ -107,7 +108,9 @@ pub(crate) fn timerfd(after: Duration, interval: Duration) -> io::Result<OwnedFd
     let fd = owned(unsafe { libc::timerfd_create(libc::CLOCK_MONOTONIC, libc::TFD_NONBLOCK) })?;
     let setting = libc::itimerspec { it_interval: timespec(interval), it_value: timespec(after) };
     // SAFETY: the kernel reads the setting.
-    checked(unsafe { libc::timerfd_settime(fd.as_raw_fd(), 0, &raw const setting, std::ptr::null_mut()) })?;
+    checked(unsafe {
+        libc::timerfd_settime(fd.as_raw_fd(), 0, &raw const setting, std::ptr::null_mut())
+    })?;
     Ok(fd)
 }
 
@@ -138,7 +141,8 @@ fn set_of(signal: libc::c_int) -> libc::sigset_t {
 pub(crate) fn block(signal: libc::c_int) -> io::Result<()> {
     let set = set_of(signal);
     // SAFETY: the kernel reads the set.
-    checked(unsafe { libc::sigprocmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) }).map(drop)
+    checked(unsafe { libc::sigprocmask(libc::SIG_BLOCK, &raw const set, std::ptr::null_mut()) })
+        .map(drop)
 }
 
 /// Creates a non-blocking signalfd for one signal.
@@ -179,12 +183,14 @@ pub(crate) fn is_pending(signal: libc::c_int) -> io::Result<bool> {
     Ok(unsafe { libc::sigismember(&raw const set, signal) } == 1)
 }
 
-/// Creates an inotify instance that watches `dir` for `IN_CREATE`. Returns it and the watch descriptor.
+/// Creates an inotify instance that watches `dir` for `IN_CREATE`. Returns it and the watch
+/// descriptor.
 pub(crate) fn watch(dir: &CStr) -> io::Result<(OwnedFd, libc::c_int)> {
     // SAFETY: the call takes no pointers.
     let fd = owned(unsafe { libc::inotify_init1(libc::IN_NONBLOCK) })?;
     // SAFETY: the path is NUL-terminated.
-    let number = checked(unsafe { libc::inotify_add_watch(fd.as_raw_fd(), dir.as_ptr(), libc::IN_CREATE) })?;
+    let number =
+        checked(unsafe { libc::inotify_add_watch(fd.as_raw_fd(), dir.as_ptr(), libc::IN_CREATE) })?;
     Ok((fd, number))
 }
 
@@ -201,16 +207,24 @@ pub(crate) fn semaphore(set: libc::c_int, number: libc::c_int) -> io::Result<lib
 }
 
 /// Sets a semaphore's value with `semctl(SETVAL)`.
-pub(crate) fn set_semaphore(set: libc::c_int, number: libc::c_int, value: libc::c_int) -> io::Result<()> {
+pub(crate) fn set_semaphore(
+    set: libc::c_int,
+    number: libc::c_int,
+    value: libc::c_int,
+) -> io::Result<()> {
     // SAFETY: the fourth argument of `SETVAL` is an integer.
     checked(unsafe { libc::semctl(set, number, libc::SETVAL, value) }).map(drop)
 }
 
-/// Gets or creates the System V shared memory segment for `key`, `words` long, and attaches it for the life
-/// of the process.
-pub(crate) fn segment(key: libc::key_t, words: usize) -> io::Result<(libc::c_int, &'static [AtomicU64])> {
+/// Gets or creates the System V shared memory segment for `key`, `words` long, and attaches it for
+/// the life of the process.
+pub(crate) fn segment(
+    key: libc::key_t,
+    words: usize,
+) -> io::Result<(libc::c_int, &'static [AtomicU64])> {
     // SAFETY: the call takes no pointers.
-    let id = checked(unsafe { libc::shmget(key, words * size_of::<u64>(), libc::IPC_CREAT | 0o600) })?;
+    let id =
+        checked(unsafe { libc::shmget(key, words * size_of::<u64>(), libc::IPC_CREAT | 0o600) })?;
     // SAFETY: the kernel picks an unused address.
     let start = unsafe { libc::shmat(id, std::ptr::null(), 0) };
     if start.addr() == usize::MAX {
@@ -220,10 +234,15 @@ pub(crate) fn segment(key: libc::key_t, words: usize) -> io::Result<(libc::c_int
     Ok((id, unsafe { std::slice::from_raw_parts(start.cast(), words) }))
 }
 
-/// Temporarily attaches the segment for `key` a second time. Returns its ID if its contents equal `here`.
-pub(crate) fn reattach_and_compare(key: libc::key_t, here: &[AtomicU64]) -> io::Result<Option<libc::c_int>> {
+/// Temporarily attaches the segment for `key` a second time. Returns its ID if its contents equal
+/// `here`.
+pub(crate) fn reattach_and_compare(
+    key: libc::key_t,
+    here: &[AtomicU64],
+) -> io::Result<Option<libc::c_int>> {
     let (id, again) = segment(key, here.len())?;
-    let same = std::iter::zip(here, again).all(|(one, other)| one.load(Relaxed) == other.load(Relaxed));
+    let same =
+        std::iter::zip(here, again).all(|(one, other)| one.load(Relaxed) == other.load(Relaxed));
     // SAFETY: the segment was just attached at this address, and `again` is not used afterwards.
     checked(unsafe { libc::shmdt(again.as_ptr().cast()) })?;
     Ok(same.then_some(id))
@@ -243,19 +262,26 @@ pub(crate) fn msgget(key: libc::key_t) -> io::Result<libc::c_int> {
 }
 
 /// Sends a System V message of type `kind`.
-pub(crate) fn send_message(queue: libc::c_int, kind: libc::c_long, text: [u8; 64]) -> io::Result<()> {
+pub(crate) fn send_message(
+    queue: libc::c_int,
+    kind: libc::c_long,
+    text: [u8; 64],
+) -> io::Result<()> {
     let message = Message { kind, text };
     // SAFETY: the kernel reads the type and `text.len()` bytes.
-    checked(unsafe { libc::msgsnd(queue, (&raw const message).cast(), text.len(), libc::IPC_NOWAIT) })
-        .map(drop)
+    checked(unsafe {
+        libc::msgsnd(queue, (&raw const message).cast(), text.len(), libc::IPC_NOWAIT)
+    })
+    .map(drop)
 }
 
 /// Receives the first System V message of type `kind`.
 pub(crate) fn receive_message(queue: libc::c_int, kind: libc::c_long) -> io::Result<[u8; 64]> {
     let mut message = Message { kind: 0, text: [0; 64] };
     // SAFETY: the kernel writes the type and at most `text.len()` bytes.
-    let read =
-        unsafe { libc::msgrcv(queue, (&raw mut message).cast(), message.text.len(), kind, libc::IPC_NOWAIT) };
+    let read = unsafe {
+        libc::msgrcv(queue, (&raw mut message).cast(), message.text.len(), kind, libc::IPC_NOWAIT)
+    };
     if read < 0 { Err(io::Error::last_os_error()) } else { Ok(message.text) }
 }
 
@@ -265,8 +291,8 @@ pub(crate) fn mq_open(name: &CStr) -> io::Result<OwnedFd> {
     attributes.mq_maxmsg = 8;
     attributes.mq_msgsize = 64;
     let flags = libc::O_RDWR | libc::O_CREAT | libc::O_NONBLOCK;
-    // SAFETY: the name is NUL-terminated; the kernel reads the attributes; on Linux, a queue handle is a file
-    // descriptor.
+    // SAFETY: the name is NUL-terminated; the kernel reads the attributes; on Linux, a queue handle
+    // is a file descriptor.
     owned(unsafe { libc::mq_open(name.as_ptr(), flags, 0o600, &raw mut attributes) })
 }
 
@@ -281,7 +307,8 @@ pub(crate) fn mq_fill(queue: BorrowedFd<'_>) -> io::Result<(i64, i64)> {
 /// Sends a message with a priority.
 pub(crate) fn mq_send(queue: BorrowedFd<'_>, text: &[u8], priority: u32) -> io::Result<()> {
     // SAFETY: the kernel reads `text.len()` bytes.
-    checked(unsafe { libc::mq_send(queue.as_raw_fd(), text.as_ptr().cast(), text.len(), priority) }).map(drop)
+    checked(unsafe { libc::mq_send(queue.as_raw_fd(), text.as_ptr().cast(), text.len(), priority) })
+        .map(drop)
 }
 
 /// Receives the highest-priority message, and returns it with its priority.

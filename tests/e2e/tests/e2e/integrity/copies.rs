@@ -98,8 +98,11 @@ fn campaign_replicated_volumes_with_aborts() -> Result<()> {
         let migrations = dray_e2e::migration_count(500)?;
         let mut aborted = 0;
         for number in 0..migrations {
-            let name =
-                cluster.migrate_with(TASK, &source_and_target(cluster)?.1, &["--verify", "contents"])?;
+            let name = cluster.migrate_with(
+                TASK,
+                &source_and_target(cluster)?.1,
+                &["--verify", "contents"],
+            )?;
             let mut is_canceled = false;
             if let delay_ms @ ..2000 = random.hash_one(number) % 6000 {
                 std::thread::sleep(Duration::from_millis(delay_ms));
@@ -127,12 +130,18 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
         let volumes = json!([volume("data", 2), volume("wal", 2)]);
         start_with(cluster, include_str!("generations.py"), json!({}), volumes)?;
 
-        for (point, fills_up) in [(SourceConverged, false), (TargetRestored, false), (SourcePreCopy, true)] {
+        for (point, fills_up) in
+            [(SourceConverged, false), (TargetRestored, false), (SourcePreCopy, true)]
+        {
             wait_for_snapshot(cluster)?;
             wait_for_snapshot(cluster)?;
             let source = cluster.task(TASK)?.node;
-            let target =
-                cluster.volumes()?.into_iter().find_map(|volume| volume.copy).context("no replica")?.node;
+            let target = cluster
+                .volumes()?
+                .into_iter()
+                .find_map(|volume| volume.copy)
+                .context("no replica")?
+                .node;
 
             let pause = cluster.failpoint(
                 if point.is_on_source() { &source } else { &target },
@@ -150,7 +159,8 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
             ensure!(cluster.wait_for_migration(&name)?.phase == "aborted");
             wait_for_self_checks(cluster, 1)?;
 
-            // The source gets no chance to repair the replica, though it may have replaced one on a full disk.
+            // The source gets no chance to repair the replica, though it may have replaced one on a
+            // full disk.
             cluster.cut_power(&source)?;
             if fills_up {
                 cluster.free_disk(&target)?;
@@ -158,10 +168,12 @@ fn campaign_replica_survives_a_failing_target() -> Result<()> {
                 cluster.restore_power(&target)?;
             }
             wait::until_ok("the failover", 3 * WAIT_TIMEOUT, || {
-                let _too_early =
-                    cluster.ctl(&["node", "off", &source]).and(cluster.ctl(&["volume", "failover", TASK]));
+                let _too_early = cluster
+                    .ctl(&["node", "off", &source])
+                    .and(cluster.ctl(&["volume", "failover", TASK]));
                 ensure!(
-                    cluster.task(TASK)?.node != source && checked_log(cluster)?.contains("good snapshot")
+                    cluster.task(TASK)?.node != source
+                        && checked_log(cluster)?.contains("good snapshot")
                 );
                 Ok(())
             })?;
@@ -178,7 +190,12 @@ fn volume(name: &str, replicas: u32) -> Value {
 fn start(cluster: &Cluster, settings: &str, replicas: u32) -> Result<()> {
     let program = format!("{settings}\n{}", include_str!("overwrite.py"));
     let migration = json!({ "downtimeBudget": "1s" });
-    start_with(cluster, &program, migration, json!([volume("data", replicas), volume("wal", replicas)]))
+    start_with(
+        cluster,
+        &program,
+        migration,
+        json!([volume("data", replicas), volume("wal", replicas)]),
+    )
 }
 
 fn migrate(cluster: &Cluster, verify: &str) -> Result<Migration> {

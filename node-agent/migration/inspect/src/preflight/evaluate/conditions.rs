@@ -1,12 +1,12 @@
-//! Finds process conditions that block a migration, from the information collected about a container. Does no
-//! I/O.
+//! Finds process conditions that block a migration, from the information collected about a
+//! container. Does no I/O.
 
 use crate::preflight::deferred::DEFER_SECONDS_MAX;
 use crate::preflight::facts::{ContainerFacts, Descriptor, ProcessFacts, QUEUED_SIGNALS_MAX};
 use crate::preflight::report::{Blocker, ProcessCondition};
 
-/// Number of free file descriptors that a process needs to be migrated. CRIU opens three in the process
-/// during a dump, and a restore needs one more.
+/// Number of free file descriptors that a process needs to be migrated. CRIU opens three in the
+/// process during a dump, and a restore needs one more.
 const FREE_DESCRIPTORS_MIN: u64 = 4;
 
 pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<Blocker> {
@@ -31,12 +31,13 @@ pub(super) fn conditions(process: &ProcessFacts, facts: &ContainerFacts) -> Vec<
 
 fn no_descriptors(process: &ProcessFacts) -> Option<ProcessCondition> {
     let limit = process.open_files_max?;
-    let taken = process.descriptors.iter().filter(|fd| u64::from(fd.fd.unsigned_abs()) < limit).count();
+    let taken =
+        process.descriptors.iter().filter(|fd| u64::from(fd.fd.unsigned_abs()) < limit).count();
     (taken as u64 + FREE_DESCRIPTORS_MIN > limit).then_some(ProcessCondition::NoDescriptors(limit))
 }
 
-/// Detects an inotify watch on a deleted file. Only open files are searched, because the kernel removes such
-/// a watch once the file is no longer in use.
+/// Detects an inotify watch on a deleted file. Only open files are searched, because the kernel
+/// removes such a watch once the file is no longer in use.
 fn deleted_watch(inotify: &Descriptor, facts: &ContainerFacts) -> Option<ProcessCondition> {
     if inotify.watched.is_empty() {
         return None;
@@ -52,6 +53,10 @@ fn deleted_watch(inotify: &Descriptor, facts: &ContainerFacts) -> Option<Process
 }
 
 fn deferred_handshake(listener: &Descriptor, facts: &ContainerFacts) -> Option<ProcessCondition> {
-    let deferring = listener.defer_accept.filter(|deferring| deferring.seconds > DEFER_SECONDS_MAX)?;
-    facts.half_open.contains(&deferring.port).then_some(ProcessCondition::DeferredHandshake(deferring.port))
+    let deferring =
+        listener.defer_accept.filter(|deferring| deferring.seconds > DEFER_SECONDS_MAX)?;
+    facts
+        .half_open
+        .contains(&deferring.port)
+        .then_some(ProcessCondition::DeferredHandshake(deferring.port))
 }

@@ -70,7 +70,10 @@ fn unsupported_descriptors_block() {
         check_descriptor(open(carried), None);
     }
     for (refused, says) in [
-        ("anon_inode:[io_uring]", "process 5 (prog) uses a kernel object of type io_uring (fd 3): disable"),
+        (
+            "anon_inode:[io_uring]",
+            "process 5 (prog) uses a kernel object of type io_uring (fd 3): disable",
+        ),
         ("anon_inode:[perf_event]", "type perf_event"),
         ("anon_inode:bpf-prog", "type bpf-prog"),
         ("/secretmem (deleted)", "uses secret memory"),
@@ -111,7 +114,8 @@ fn unsupported_devices_block() {
 #[test]
 fn unlinked_files_are_counted_once() {
     let gone = |link, bytes| Descriptor { deleted_bytes: Some(bytes), ..open(link) };
-    let all = vec![open("/etc/hosts"), gone("/tmp/a (deleted)", 5), gone("/memfd:jit (deleted)", 70)];
+    let all =
+        vec![open("/etc/hosts"), gone("/tmp/a (deleted)", 5), gone("/memfd:jit (deleted)", 70)];
     let ContainerFacts { mut processes, .. } = container(all);
     let mapping = Mapping {
         link: "/tmp/a (deleted)".into(),
@@ -127,8 +131,12 @@ fn unlinked_files_are_counted_once() {
     {
         processes[0].descriptors.push(Descriptor { storage, ..gone(link, 1 << 30) });
     }
-    let expected =
-        UnlinkedBytes { memory: 70 + (1 << 30), huge_pages: 1 << 30, writable_layer: 1 << 30, ghosts: 305 };
+    let expected = UnlinkedBytes {
+        memory: 70 + (1 << 30),
+        huge_pages: 1 << 30,
+        writable_layer: 1 << 30,
+        ghosts: 305,
+    };
     assert_eq!(unlinked_bytes(&processes), expected);
 }
 
@@ -179,8 +187,12 @@ fn unsupported_socket_types_block() {
 }
 
 fn unix_socket(fd: i32, inode: u64) -> Descriptor {
-    let socket =
-        Some(SocketFacts { family: libc::AF_UNIX, kind: libc::SOCK_STREAM, protocol: 0, has_ulp: false });
+    let socket = Some(SocketFacts {
+        family: libc::AF_UNIX,
+        kind: libc::SOCK_STREAM,
+        protocol: 0,
+        has_ulp: false,
+    });
     Descriptor { fd, file: (9, inode), socket, ..open("socket:[..]") }
 }
 
@@ -191,14 +203,24 @@ fn external_unix_peers_block() {
     let listener = UnixSocket { waiting: vec![50], ..UnixSocket::default() };
     let inside = [(3, 30), (4, 40), (5, 50), (6, 55), (7, 60), (8, 65)];
     let mut facts = container(inside.iter().map(|(fd, inode)| unix_socket(*fd, *inode)).collect());
-    // A socket pair, a client queued at a listener in the container, a socket with a named external peer, and
-    // a client queued at an external listener.
-    let all =
-        [(30, to(40)), (40, to(30)), (50, to(0)), (55, listener), (60, to(70)), (70, named), (65, to(0))];
+    // A socket pair, a client queued at a listener in the container, a socket with a named external
+    // peer, and a client queued at an external listener.
+    let all = [
+        (30, to(40)),
+        (40, to(30)),
+        (50, to(0)),
+        (55, listener),
+        (60, to(70)),
+        (70, named),
+        (65, to(0)),
+    ];
     facts.unix = BTreeMap::from(all);
     check(
         &facts,
-        &["(fd 7, /run/outside.sock) whose peer is outside", "(fd 8, unnamed) whose peer is outside"],
+        &[
+            "(fd 7, /run/outside.sock) whose peer is outside",
+            "(fd 8, unnamed) whose peer is outside",
+        ],
     );
 }
 
@@ -229,7 +251,8 @@ fn external_file_locks_block() {
     // Process 4002 has exited, and the container's process inherited its lock.
     let inherited = lock(4002, 80);
     let file = inherited.file;
-    let mut facts = container(vec![Descriptor { file, locks: vec![inherited], ..open("/data/db.lock") }]);
+    let mut facts =
+        container(vec![Descriptor { file, locks: vec![inherited], ..open("/data/db.lock") }]);
     facts.locks = vec![lock(105, 80), lock(4000, 81), lock(4001, 80), inherited];
     check(&facts, &["has /data/db.lock open, which is locked by host process 4001"]);
 }

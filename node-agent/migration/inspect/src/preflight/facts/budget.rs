@@ -1,14 +1,15 @@
-//! Caps the memory used by one preflight scan of a container, which the container could otherwise inflate
-//! cheaply: a duplicated file descriptor costs it eight bytes, but makes the scan record its path, locks and
-//! watches again, and each fork duplicates all descriptors.
+//! Caps the memory used by one preflight scan of a container, which the container could otherwise
+//! inflate cheaply: a duplicated file descriptor costs it eight bytes, but makes the scan record
+//! its path, locks and watches again, and each fork duplicates all descriptors.
 
 use std::io;
 
-/// Maximum memory for what a preflight scan records about a container's file descriptors and memory mappings.
-/// Enough for about half a million sockets.
+/// Maximum memory for what a preflight scan records about a container's file descriptors and memory
+/// mappings. Enough for about half a million sockets.
 const FACTS_BYTES_MAX: usize = 256 << 20;
 
-/// Tracks how many bytes of memory a preflight scan of a container has used so far, to enforce a limit.
+/// Tracks how many bytes of memory a preflight scan of a container has used so far, to enforce a
+/// limit.
 #[derive(Debug, Default)]
 pub(in crate::preflight) struct MemoryBudget(usize);
 
@@ -25,7 +26,8 @@ impl MemoryBudget {
         }
         let mib = FACTS_BYTES_MAX >> 20;
         Err(io::Error::other(format!(
-            "the container has too many file descriptors and memory mappings to inspect: the list exceeds {mib} MiB"
+            "the container has too many file descriptors and memory mappings to inspect: the list \
+             exceeds {mib} MiB"
         )))
     }
 }

@@ -1,12 +1,14 @@
 //! Collects facts about the open file descriptors of a process.
 
-use crate::proc::Fields;
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 
+use dray_fixups::{locks, sockets, watches};
+use dray_process::bounded;
+use dray_process::sys;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FsWord, StatVfsMountFlags, statfs, statvfs};
 use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
@@ -14,9 +16,7 @@ use rustix::net::sockopt::{socket_domain, socket_protocol, socket_type};
 use super::{Device, MemoryBudget, Storage, deleted_bytes, device};
 use crate::directory::DirectoryPosition;
 use crate::preflight::deferred::DeferAcceptListener;
-use dray_fixups::{locks, sockets, watches};
-use dray_process::bounded;
-use dray_process::sys;
+use crate::proc::Fields;
 
 /// The fdinfo field that shows `EFD_SEMAPHORE`.
 const SEMAPHORE: &str = "eventfd-semaphore";
@@ -36,12 +36,12 @@ pub(in crate::preflight) struct Descriptor {
     /// Disk usage of the file, if it was deleted.
     pub(in crate::preflight) deleted_bytes: Option<u64>,
     pub(in crate::preflight) storage: Storage,
-    /// Whether the file was deleted from a mount that is read-only in the container. CRIU can't recreate it
-    /// there.
+    /// Whether the file was deleted from a mount that is read-only in the container. CRIU can't
+    /// recreate it there.
     pub(in crate::preflight) is_replaced: bool,
     pub(in crate::preflight) device: Option<Device>,
-    /// Whether the descriptor is an eventfd created with `EFD_SEMAPHORE`. Kernels before 6.5 don't report the
-    /// flag.
+    /// Whether the descriptor is an eventfd created with `EFD_SEMAPHORE`. Kernels before 6.5 don't
+    /// report the flag.
     pub(in crate::preflight) is_semaphore: bool,
     pub(in crate::preflight) socket: Option<SocketFacts>,
     /// File locks held through this descriptor.
@@ -90,24 +90,32 @@ pub(super) fn descriptors(
     let mut found = Vec::new();
     for entry in fs::read_dir(base.join("fd"))? {
         let entry = entry?;
-        let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
+        let Some(fd) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else {
+            continue;
+        };
         // Skip descriptors that were closed since they were listed.
         let (Ok(link), Ok(meta)) = (fs::read_link(entry.path()), fs::metadata(entry.path())) else {
             continue;
         };
         // The kernel would list every watched descriptor, of which there can be millions.
         let is_epoll = link.as_os_str() == "anon_inode:[eventpoll]";
-        let info = (!is_epoll).then(|| bounded::read_to_string(base.join("fdinfo").join(entry.file_name())));
+        let info = (!is_epoll)
+            .then(|| bounded::read_to_string(base.join("fdinfo").join(entry.file_name())));
         let info = info.and_then(Result::ok).unwrap_or_default();
         budget.spend(size_of::<Descriptor>() + link.as_os_str().len() + info.len())?;
         let is_socket = link.as_os_str().as_encoded_bytes().starts_with(b"socket:");
         let named = is_socket.then(|| named_socket_facts(&entry.path())).flatten();
         let needs_options = match access {
-            SocketAccess::Duplicate(inodes) => is_socket && (named.is_none() || inodes.contains(&meta.ino())),
+            SocketAccess::Duplicate(inodes) => {
+                is_socket && (named.is_none() || inodes.contains(&meta.ino()))
+            }
             SocketAccess::ByName => false,
         };
-        let duplicate =
-            if needs_options { duplicate_socket(&owner, fd, &entry.path(), meta.ino())? } else { None };
+        let duplicate = if needs_options {
+            duplicate_socket(&owner, fd, &entry.path(), meta.ino())?
+        } else {
+            None
+        };
         let duplicate = duplicate.as_ref();
         // The descriptor number may have been reused for a non-socket by now.
         let socket = duplicate.and_then(|socket| socket_facts(socket).ok()).or(named);
@@ -121,7 +129,8 @@ pub(super) fn descriptors(
             deleted_bytes: deleted_bytes(&meta),
             storage: Storage::of(&entry.path(), &meta),
             is_replaced: meta.nlink() == 0
-                && statvfs(entry.path()).is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
+                && statvfs(entry.path())
+                    .is_ok_and(|mount| mount.f_flag.contains(StatVfsMountFlags::RDONLY)),
             device: device(&meta),
             is_semaphore: number(&info, SEMAPHORE) == Some(1),
             socket,
@@ -147,14 +156,19 @@ fn duplicate_socket(
     path: &Path,
     inode: u64,
 ) -> io::Result<Option<OwnedFd>> {
-    if fs::metadata(path).is_ok_and(|now| now.ino() == inode) { owner.duplicate(fd) } else { Ok(None) }
+    if fs::metadata(path).is_ok_and(|now| now.ino() == inode) {
+        owner.duplicate(fd)
+    } else {
+        Ok(None)
+    }
 }
 
 fn socket_facts(socket: &OwnedFd) -> io::Result<SocketFacts> {
     Ok(SocketFacts {
         family: i32::from(socket_domain(socket)?.as_raw()),
         kind: socket_type(socket)?.as_raw().cast_signed(),
-        protocol: socket_protocol(socket)?.map_or(0, |protocol| protocol.as_raw().get().cast_signed()),
+        protocol: socket_protocol(socket)?
+            .map_or(0, |protocol| protocol.as_raw().get().cast_signed()),
         has_ulp: sys::has_upper_protocol(socket.as_fd()),
     })
 }
@@ -178,13 +192,15 @@ fn named_socket_facts(path: &Path) -> Option<SocketFacts> {
 
 fn is_readable(socket: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(socket, PollFlags::IN)];
-    poll(&mut asked, Some(&Timespec::default())).is_ok() && asked[0].revents().contains(PollFlags::IN)
+    poll(&mut asked, Some(&Timespec::default())).is_ok()
+        && asked[0].revents().contains(PollFlags::IN)
 }
 
-/// Parses the device and inode from an inotify line in fdinfo. The kernel stores the minor number in the low
-/// 20 bits of the device.
+/// Parses the device and inode from an inotify line in fdinfo. The kernel stores the minor number
+/// in the low 20 bits of the device.
 fn watched(line: &str) -> Option<(String, u64)> {
-    watches::inode(line).map(|(device, inode)| (format!("{}:{}", device >> 20, device & 0xf_ffff), inode))
+    watches::inode(line)
+        .map(|(device, inode)| (format!("{}:{}", device >> 20, device & 0xf_ffff), inode))
 }
 
 /// Parses a numeric field of `/proc/PID/fdinfo/FD` (proc_pid_fdinfo(5)).

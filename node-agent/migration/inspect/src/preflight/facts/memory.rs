@@ -4,21 +4,22 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fs, io};
 
-use crate::preflight::target::{kibibytes, number};
 use dray_process::bounded;
+
+use crate::preflight::target::{kibibytes, number};
 
 /// The memory usage of one process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::preflight) struct MemoryUsage {
-    /// Anonymous memory in bytes, including pages shared copy-on-write since a fork. A restore gives each
-    /// process its own copy of such pages.
+    /// Anonymous memory in bytes, including pages shared copy-on-write since a fork. A restore
+    /// gives each process its own copy of such pages.
     pub(in crate::preflight) own_bytes: u64,
     /// The process's proportional share (PSS) of mapped files, in bytes.
     pub(in crate::preflight) file_bytes: u64,
     /// The process's proportional share (PSS) of shared memory and mapped tmpfs files, in bytes.
     pub(in crate::preflight) shared_bytes: u64,
-    /// The part of `shared_bytes` that isn't backed by a file on a mount, and so must be stored in the
-    /// checkpoint.
+    /// The part of `shared_bytes` that isn't backed by a file on a mount, and so must be stored in
+    /// the checkpoint.
     pub(in crate::preflight) anon_shared_bytes: u64,
 }
 
@@ -26,8 +27,8 @@ pub(in crate::preflight) struct MemoryUsage {
 const ANON_SHARED_PREFIXES: [&str; 4] = ["/memfd:", "/SYSV", "/dev/zero", "[anon_shmem:"];
 
 impl MemoryUsage {
-    /// Reads the memory usage of a process (proc_pid_smaps(5)). For an exiting process, falls back to the RSS
-    /// in `status`, which counts a shared page once per process.
+    /// Reads the memory usage of a process (proc_pid_smaps(5)). For an exiting process, falls back
+    /// to the RSS in `status`, which counts a shared page once per process.
     pub(super) fn of(base: &Path, status: &str) -> Self {
         let Ok(rollup) = fs::read_to_string(base.join("smaps_rollup")) else {
             return Self::from(status, ["RssAnon:", "RssFile:", "RssShmem:"]);
@@ -51,7 +52,8 @@ impl MemoryUsage {
     }
 }
 
-/// Sums the proportional set size (PSS) of the shared mappings that have no file on a mount, in bytes.
+/// Sums the proportional set size (PSS) of the shared mappings that have no file on a mount, in
+/// bytes.
 fn anon_shared_pss(smaps: &str) -> u64 {
     let mut total = 0;
     let mut counts = false;
@@ -95,7 +97,9 @@ impl MemoryCgroup {
     }
 
     pub(in crate::preflight) fn limit_bytes(&self) -> io::Result<Option<u64>> {
-        Ok(dray_linux::cgroup::parse_memory_limit(&fs::read_to_string(self.dir.join(self.limit_file))?))
+        Ok(dray_linux::cgroup::parse_memory_limit(&fs::read_to_string(
+            self.dir.join(self.limit_file),
+        )?))
     }
 
     pub(in crate::preflight) fn usage(&self) -> io::Result<ChargedMemory> {
@@ -144,8 +148,8 @@ mod tests {
     #[test]
     fn counts_anonymous_fully_and_shared_proportionally() {
         let memory = MemoryUsage::from(ROLLUP, ["Anonymous:", "Pss_File:", "Pss_Shmem:"]);
-        let kib =
-            [memory.own_bytes, memory.file_bytes, memory.shared_bytes, memory.total()].map(|b| b / 1024);
+        let kib = [memory.own_bytes, memory.file_bytes, memory.shared_bytes, memory.total()]
+            .map(|b| b / 1024);
         assert_eq!(kib, [116, 212, 16, 344]);
     }
 
@@ -162,8 +166,7 @@ mod tests {
 
     #[test]
     fn copy_on_write_pages_count_per_process() {
-        let script =
-            "x=$(head -c 16777216 /dev/zero | tr '\\0' x); exec 3<&0; (read y <&3) & echo $!; read y; wait";
+        let script = "x=$(head -c 16777216 /dev/zero | tr '\\0' x); exec 3<&0; (read y <&3) & echo $!; read y; wait";
         let mut parent = Command::new("bash")
             .args(["-c", script])
             .stdin(Stdio::piped())

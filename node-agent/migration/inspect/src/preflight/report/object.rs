@@ -26,8 +26,8 @@ pub enum UnsupportedObject {
     /// An eventfd created with `EFD_SEMAPHORE`. CRIU would restore it without that flag.
     #[error("an eventfd created with EFD_SEMAPHORE")]
     Semaphore,
-    /// A TCP socket with an upper layer protocol (`TCP_ULP`). CRIU would restore the socket without that
-    /// protocol.
+    /// A TCP socket with an upper layer protocol (`TCP_ULP`). CRIU would restore the socket without
+    /// that protocol.
     #[error("a TCP socket with an upper layer protocol such as kTLS")]
     TcpUlp,
     /// A pipe created with `O_DIRECT` (packet mode), which preserves write boundaries.
@@ -63,20 +63,25 @@ impl UnsupportedObject {
             Self::Socket { protocol: libc::IPPROTO_MPTCP, .. } => {
                 "disable MPTCP in the application (for Go: GODEBUG=multipathtcp=0)"
             }
-            Self::TcpSocket => "disable zero-copy receive (TCP_ZEROCOPY_RECEIVE) in the application",
+            Self::TcpSocket => {
+                "disable zero-copy receive (TCP_ZEROCOPY_RECEIVE) in the application"
+            }
             Self::UnreadNetlink => "have the application read the messages or close the socket",
             Self::Semaphore | Self::PacketPipe => {
                 "have the application close it or create it without that flag"
             }
             Self::TcpUlp => {
-                "disable kernel TLS in the application (for nginx: remove ssl_conf_command Options KTLS)"
+                "disable kernel TLS in the application (for nginx: remove ssl_conf_command \
+                 Options KTLS)"
             }
             Self::Kernel { .. }
             | Self::Socket { .. }
             | Self::Device { .. }
             | Self::Terminal { .. }
             | Self::MessageQueue { .. }
-            | Self::SecretMemory => "this object cannot be migrated, so the application must close it first",
+            | Self::SecretMemory => {
+                "this object cannot be migrated, so the application must close it first"
+            }
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Records the symlink target and fdinfo (proc_pid_fdinfo(5)) of each file descriptor of a process, for
-//! comparison after a restore.
+//! Records the symlink target and fdinfo (proc_pid_fdinfo(5)) of each file descriptor of a process,
+//! for comparison after a restore.
 
 use std::io;
 
+use dray_fixups::locks::LockEntry;
 use rustix::fs::{FileType, Stat};
 
 use super::objects::{OpenObject, ProcessFd};
@@ -12,7 +13,6 @@ use crate::verify::container::{Container, Process};
 use crate::verify::directories::{END, POSITION};
 use crate::verify::snapshot::{FactSubject, OBJECT, Snapshot};
 use crate::verify::{Row, tmpfiles, watches};
-use dray_fixups::locks::LockEntry;
 
 /// The open(2) flags that remain meaningful after a file is opened.
 const PERSISTENT_FLAGS: i32 = libc::O_ACCMODE
@@ -25,14 +25,15 @@ const PERSISTENT_FLAGS: i32 = libc::O_ACCMODE
     | libc::O_PATH
     | libc::O_SYNC;
 
-/// The events that epoll adds to each watch. A one-shot watch loses them when it fires, and CRIU adds them again.
+/// The events that epoll adds to each watch. A one-shot watch loses them when it fires, and CRIU
+/// adds them again.
 const ALWAYS_WATCHED: u32 = (libc::EPOLLERR | libc::EPOLLHUP).cast_unsigned();
 
 /// The namespace types (namespaces(7)).
 const NAMESPACES: [&str; 8] = ["cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts"];
 
-/// Records the state of the file descriptors `fds`, and returns the kernel objects behind them (pipes,
-/// sockets and the like) that need further inspection.
+/// Records the state of the file descriptors `fds`, and returns the kernel objects behind them
+/// (pipes, sockets and the like) that need further inspection.
 pub(super) fn record(
     container: &Container,
     process: Process,
@@ -55,8 +56,8 @@ pub(super) fn record(
             OBJECT,
             numbered.or(namespace.as_deref()).unwrap_or(&link),
         );
-        // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of the
-        // descriptor's actual flag.
+        // A terminal opened with `TIOCGPTPEER` always shows that call's `O_CLOEXEC`, regardless of
+        // the descriptor's actual flag.
         let lasting = if link.starts_with("/dev/pts/") {
             PERSISTENT_FLAGS & !libc::O_CLOEXEC
         } else {
@@ -86,7 +87,8 @@ struct OpenFile<'a> {
 
 impl OpenFile<'_> {
     fn position(&self, process: Process, fd: i32) -> io::Result<&str> {
-        let offset = self.info.lines().find_map(|line| line.strip_prefix("pos:")).unwrap_or_default().trim();
+        let offset =
+            self.info.lines().find_map(|line| line.strip_prefix("pos:")).unwrap_or_default().trim();
         if !FileType::from_raw_mode(self.stat.st_mode).is_dir() {
             return Ok(offset);
         }
@@ -112,8 +114,8 @@ impl OpenFile<'_> {
     }
 }
 
-/// Describes a namespace symlink such as `net:[4026532288]` without its inode number, which a migration
-/// changes.
+/// Describes a namespace symlink such as `net:[4026532288]` without its inode number, which a
+/// migration changes.
 fn namespace(dir: &ProcDir, link: &str) -> Option<String> {
     let (kind, _) = link.split_once(":[").filter(|(kind, _)| NAMESPACES.contains(kind))?;
     let is_own = dir.link(&format!("ns/{kind}")).is_ok_and(|own| own == link);
@@ -128,7 +130,12 @@ fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snap
         match name {
             "flags" => {
                 flags = i32::from_str_radix(value, 8).unwrap_or(0) & lasting;
-                into.record(Row::Descriptors, subject, "the set of flags", format_args!("0{flags:o}"));
+                into.record(
+                    Row::Descriptors,
+                    subject,
+                    "the set of flags",
+                    format_args!("0{flags:o}"),
+                );
             }
             "lock" => LockEntry::parse(value)
                 .iter()
@@ -136,7 +143,9 @@ fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snap
             "eventfd-count" | "sigmask" => into.record(Row::Events, subject, name, value),
             // Older kernels don't report this field, so record it only when it is set.
             "eventfd-semaphore" if value != "0" => into.record(Row::Events, subject, name, value),
-            "scm_fds" if value != "0" => into.record(Row::Queues, subject, tmpfiles::IN_FLIGHT, value),
+            "scm_fds" if value != "0" => {
+                into.record(Row::Queues, subject, tmpfiles::IN_FLIGHT, value)
+            }
             "tfd" => record_epoll(subject, value, into),
             "inotify wd" => record_inotify(subject, value, into),
             "clockid" | "it_interval" => into.record(Row::Timers, subject, name, value),
@@ -147,13 +156,18 @@ fn record_fdinfo(subject: FactSubject, info: &str, lasting: i32, into: &mut Snap
     flags
 }
 
-/// Records an epoll watch from a line like `9 events: 19 data: 74253d25 pos:0 ino:61af sdev:7`. The first
-/// number may refer to a closed descriptor.
+/// Records an epoll watch from a line like `9 events: 19 data: 74253d25 pos:0 ino:61af sdev:7`. The
+/// first number may refer to a closed descriptor.
 fn record_epoll(subject: FactSubject, watch: &str, into: &mut Snapshot) {
     let mut values = watch.split_ascii_whitespace().skip(2).step_by(2);
     let events = values.next().and_then(|events| u32::from_str_radix(events, 16).ok()).unwrap_or(0);
     let data = values.next().unwrap_or_default();
-    into.record(Row::Events, subject, format_args!("the watch with data {data}"), events & !ALWAYS_WATCHED);
+    into.record(
+        Row::Events,
+        subject,
+        format_args!("the watch with data {data}"),
+        events & !ALWAYS_WATCHED,
+    );
 }
 
 /// Records an inotify watch from a line like `3 ino:9e7e sdev:800013 mask:800afce ignored_mask:0`.
@@ -163,5 +177,10 @@ fn record_inotify(subject: FactSubject, watch: &str, into: &mut Snapshot) {
     let mask = fields.find_map(|field| u32::from_str_radix(field.strip_prefix("mask:")?, 16).ok());
     // CRIU loses `IN_EXCL_UNLINK`, which only suppresses some events. .NET always sets it.
     let mask = mask.unwrap_or(0) & !libc::IN_EXCL_UNLINK;
-    into.record(Row::Events, subject, format_args!("watch {number}"), format_args!("mask {mask:x}"));
+    into.record(
+        Row::Events,
+        subject,
+        format_args!("watch {number}"),
+        format_args!("mask {mask:x}"),
+    );
 }

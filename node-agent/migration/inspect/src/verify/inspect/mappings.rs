@@ -1,30 +1,30 @@
-//! Records the memory mappings of a process (proc_pid_smaps(5)). The kernel splits and merges mappings
-//! freely, so adjacent ones that an application can't distinguish count as one.
+//! Records the memory mappings of a process (proc_pid_smaps(5)). The kernel splits and merges
+//! mappings freely, so adjacent ones that an application can't distinguish count as one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::{fmt, io};
 
+use dray_process::maps::MapsLine;
+use dray_process::ranges::{PAGE_BYTES, Span};
+use dray_process::vmas::{self, VM_FLAG_NAMES};
 use rustix::fs::Stat;
 
 use crate::proc::ProcDir;
 use crate::verify::Row;
 use crate::verify::container::{Container, Process, Side};
 use crate::verify::snapshot::{FactSubject, Snapshot};
-use dray_process::maps::MapsLine;
-use dray_process::ranges::{PAGE_BYTES, Span};
-use dray_process::vmas::{self, VM_FLAG_NAMES};
 
-/// The `VmFlags` that an application sets through mmap(2), mlock(2) and madvise(2) and relies on. The others
-/// are kernel bookkeeping or belong to dirty page tracking.
+/// The `VmFlags` that an application sets through mmap(2), mlock(2) and madvise(2) and relies on.
+/// The others are kernel bookkeeping or belong to dirty page tracking.
 const COMPARED_FLAGS: &str = "rd wr ex ms gd lo sr rr dc ht wf dd hg nh mg";
 const GROWS_DOWN: u64 = 1 << 8;
-/// `VM_DONTEXPAND` (`de`). Among mappings without a file, only kernel-created ones such as the vDSO have this
-/// flag.
+/// `VM_DONTEXPAND` (`de`). Among mappings without a file, only kernel-created ones such as the vDSO
+/// have this flag.
 const DONT_EXPAND: u64 = 1 << 18;
 
-/// A cache of the names of memory-mapped files, keyed by [`vmas::Vma::path`]. The processes of a container
-/// mostly map the same files.
+/// A cache of the names of memory-mapped files, keyed by [`vmas::Vma::path`]. The processes of a
+/// container mostly map the same files.
 #[derive(Default)]
 pub(super) struct FileNameCache(Mutex<BTreeMap<u64, (Arc<str>, Stat)>>);
 
@@ -54,7 +54,12 @@ pub(super) fn record(
     let all = files.name(&listed, &dir)?;
 
     for inode in files.inodes(&listed, container) {
-        into.record(Row::Inodes, FactSubject::Process(process.id), format_args!("inode {inode}"), "mapped");
+        into.record(
+            Row::Inodes,
+            FactSubject::Process(process.id),
+            format_args!("inode {inode}"),
+            "mapped",
+        );
     }
     for mapping in compared(container.side, all) {
         into.record(
@@ -76,8 +81,9 @@ impl FileNameCache {
                 let (name, stat) = dir.mapped(&format!("map_files/{start:x}-{end:x}"))?;
                 names.insert(path, (base_name(&name).into(), stat));
             }
-            let file =
-                names.get(&path).map(|(name, _)| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
+            let file = names
+                .get(&path)
+                .map(|(name, _)| (name.clone(), offset_pages.wrapping_mul(PAGE_BYTES)));
             let is_kernel_owned = path == 0 && flags & DONT_EXPAND != 0;
             Ok(Mapping { start, end, flags: flags & compared, file, is_kernel_owned })
         };
@@ -92,8 +98,9 @@ impl FileNameCache {
     }
 }
 
-/// Returns a file's name without its directory, which may be mounted at several paths. A memfd counts as a
-/// deleted file, because CRIU restores shared anonymous memory as a memfd. A packet ring's socket gets a new inode number.
+/// Returns a file's name without its directory, which may be mounted at several paths. A memfd
+/// counts as a deleted file, because CRIU restores shared anonymous memory as a memfd. A packet
+/// ring's socket gets a new inode number.
 fn base_name(path: &str) -> &str {
     if path.starts_with("/memfd:") {
         ProcDir::DELETED
@@ -104,8 +111,8 @@ fn base_name(path: &str) -> &str {
     }
 }
 
-/// Parses `smaps`, where each mapping starts with a line like `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh` and
-/// ends with its flags.
+/// Parses `smaps`, where each mapping starts with a line like
+/// `55d0-55d2 r-xp 00002000 00:2f 417 /bin/sh` and ends with its flags.
 fn parse(smaps: &str) -> Vec<vmas::Vma> {
     let vma = |(line, flags): (MapsLine<'_>, u64)| {
         let Span { start, end } = line.span;
@@ -133,10 +140,11 @@ fn bits(flags: &str) -> u64 {
     positions.fold(0, |bits, position| bits | 1 << position)
 }
 
-/// Prepares memory mappings for comparison: merges adjacent ones and, on the migration's source, drops
-/// kernel-created ones, which may differ on the target. The target keeps them, because a mapping that was
-/// ordinary memory on the source may be kernel-created there: a task's original vDSO becomes ordinary memory
-/// on other kernels, and CRIU turns it back into the real vDSO when the task returns.
+/// Prepares memory mappings for comparison: merges adjacent ones and, on the migration's source,
+/// drops kernel-created ones, which may differ on the target. The target keeps them, because a
+/// mapping that was ordinary memory on the source may be kernel-created there: a task's original
+/// vDSO becomes ordinary memory on other kernels, and CRIU turns it back into the real vDSO when
+/// the task returns.
 fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
     all.retain(|mapping| side == Side::Target || !mapping.is_kernel_owned);
     all.dedup_by(|next, last| last.can_merge_with(next).then(|| last.end = next.end).is_some());
@@ -145,9 +153,13 @@ fn compared(side: Side, mut all: Vec<Mapping>) -> Vec<Mapping> {
 
 impl Mapping {
     fn can_merge_with(&self, next: &Self) -> bool {
-        let file_at_end =
-            || self.file.clone().map(|(name, offset)| (name, offset.wrapping_add(self.end - self.start)));
-        (self.end, self.flags, self.is_kernel_owned) == (next.start, next.flags, next.is_kernel_owned)
+        let file_at_end = || {
+            self.file
+                .clone()
+                .map(|(name, offset)| (name, offset.wrapping_add(self.end - self.start)))
+        };
+        (self.end, self.flags, self.is_kernel_owned)
+            == (next.start, next.flags, next.is_kernel_owned)
             && file_at_end() == next.file
     }
 }
@@ -159,7 +171,10 @@ impl fmt::Display for Mapping {
             0 => write!(f, "{}K", (self.end - self.start) >> 10)?,
             _ => f.write_str("a stack")?,
         }
-        let set = VM_FLAG_NAMES.iter().enumerate().filter(|(position, _)| self.flags >> position & 1 == 1);
+        let set = VM_FLAG_NAMES
+            .iter()
+            .enumerate()
+            .filter(|(position, _)| self.flags >> position & 1 == 1);
         for (_, flag) in set {
             f.write_str(" ").and(f.write_str(flag))?;
         }
@@ -191,7 +206,8 @@ mod tests {
             file: offset.map(|offset| ("a".into(), offset)),
             is_kernel_owned: false,
         });
-        let rendered: Vec<_> = compared(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
+        let rendered: Vec<_> =
+            compared(Side::Source, all.collect()).iter().map(Mapping::to_string).collect();
         assert_eq!(rendered, ["8K rd a+0", "4K rd a+1000", "8K rd", "4K rd wf"]);
     }
 
@@ -221,12 +237,18 @@ mod tests {
     #[test]
     fn bpf_iterator_matches_smaps() {
         let mut shell = Command::new("sh");
-        let mut shell =
-            shell.args(["-c", "echo; read x"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut shell = shell
+            .args(["-c", "echo; read x"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         shell.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let dir = ProcDir::of(shell.id().cast_signed()).unwrap();
-        let both = [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
-        let [quick, slow] = both.map(|listed| FileNameCache::default().name(&listed, &dir).unwrap());
+        let both =
+            [vmas::list(shell.id().cast_signed()).unwrap(), parse(&dir.read("smaps").unwrap())];
+        let [quick, slow] =
+            both.map(|listed| FileNameCache::default().name(&listed, &dir).unwrap());
         let code = format!("rd ex {}+", base_name(&dir.mapped("exe").unwrap().0));
         shell.wait().unwrap();
         assert_eq!(quick, slow);

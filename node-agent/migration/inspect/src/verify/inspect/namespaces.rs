@@ -1,9 +1,9 @@
 //! Records the state of a container's namespaces, whether or not any process uses that state.
 
-use dray_linux::mountinfo::{MountEntry, mounts};
 use std::io;
 use std::os::fd::OwnedFd;
 
+use dray_linux::mountinfo::{MountEntry, mounts};
 use rustix::fs::{Dir, FileType, readlinkat};
 
 use crate::proc::mountinfo;
@@ -14,20 +14,22 @@ use crate::verify::{ipc, semaphores};
 /// The mount options that restrict an application.
 const MOUNT_FLAGS: [&str; 5] = ["ro", "rw", "nosuid", "nodev", "noexec"];
 
-/// Container directories whose files a migration doesn't copy. `/dev/mqueue` lists the POSIX message queues.
+/// Container directories whose files a migration doesn't copy. `/dev/mqueue` lists the POSIX
+/// message queues.
 const UNTRANSFERRED_DIRS: [&str; 2] = ["/dev", "/dev/mqueue"];
 const FILES_MAX: usize = 1000;
 
 pub(in crate::verify) const LINK: &str = "a link to ";
 
-/// Records the container's mounts, `/dev` entries, hostname and System V objects. The calling thread stays in
-/// the container's IPC and UTS namespaces, so it must exit afterwards.
+/// Records the container's mounts, `/dev` entries, hostname and System V objects. The calling
+/// thread stays in the container's IPC and UTS namespaces, so it must exit afterwards.
 pub(super) fn enter_and_inspect(container: &Container) -> io::Result<Snapshot> {
     let mut seen = Snapshot::default();
     record_mounts(&mountinfo(container.init)?, &mut seen);
     for path in UNTRANSFERRED_DIRS {
         // A container may lack the directory.
-        directory(container.init, path).map_or(Ok(()), |dir| record_files(path, &dir, &mut seen))?;
+        directory(container.init, path)
+            .map_or(Ok(()), |dir| record_files(path, &dir, &mut seen))?;
     }
     ipc::enter(container.init)?;
     let host = nix::unistd::gethostname()?;
@@ -50,7 +52,10 @@ fn record_files(path: &str, dir: &OwnedFd, into: &mut Snapshot) -> io::Result<()
         let entry = entry?;
         let what = match entry.file_type() {
             FileType::Symlink => {
-                format!("{LINK}{}", readlinkat(dir, entry.file_name(), [])?.as_bytes().escape_ascii())
+                format!(
+                    "{LINK}{}",
+                    readlinkat(dir, entry.file_name(), [])?.as_bytes().escape_ascii()
+                )
             }
             // CRIU rebinds the sockets that are in use.
             FileType::Socket => continue,

@@ -1,5 +1,5 @@
-//! Records the state that can only be read through a duplicated descriptor, for pipes, sockets, terminals,
-//! deleted files, timerfds and inotify.
+//! Records the state that can only be read through a duplicated descriptor, for pipes, sockets,
+//! terminals, deleted files, timerfds and inotify.
 
 pub(in crate::verify) mod sockets;
 
@@ -25,7 +25,8 @@ use crate::verify::{Row, timers};
 pub(in crate::verify) const INPUT_IS_OPEN: (&str, &str) = ("the input", "open");
 pub(super) const UNREAD_BYTES: &str = "the number of unread bytes";
 
-/// The major number of pseudoterminal slaves, followed by the major and minor number of `/dev/ptmx`.
+/// The major number of pseudoterminal slaves, followed by the major and minor number of
+/// `/dev/ptmx`.
 const PTY_SLAVES: u32 = 136;
 const PTY_MASTER: (u32, u32) = (5, 2);
 
@@ -76,8 +77,8 @@ impl fmt::Display for ProcessFd {
 }
 
 impl OpenObject {
-    /// Classifies the object behind a descriptor. Returns `None` for regular files and other objects that
-    /// `fdinfo` fully describes.
+    /// Classifies the object behind a descriptor. Returns `None` for regular files and other
+    /// objects that `fdinfo` fully describes.
     pub(super) fn of(holder: ProcessFd, link: &str, info: &str, stat: Stat) -> Option<Self> {
         let device = (major(stat.st_rdev), minor(stat.st_rdev));
         let kind = match FileType::from_raw_mode(stat.st_mode) {
@@ -96,8 +97,8 @@ impl OpenObject {
         Some(Self { holder, stat, kind })
     }
 
-    /// Returns the device and inode, if they uniquely identify this kernel object (a pipe, socket or deleted
-    /// file).
+    /// Returns the device and inode, if they uniquely identify this kernel object (a pipe, socket
+    /// or deleted file).
     pub(super) fn identity(&self) -> Option<(u64, u64)> {
         matches!(self.kind, ObjectKind::Pipe | ObjectKind::Socket | ObjectKind::Deleted)
             .then_some((self.stat.st_dev, self.stat.st_ino))
@@ -129,8 +130,11 @@ pub(super) fn record(
     // Stat again: the object's owner may have been restored since the object was listed.
     let stat = fstat(&fd)?;
     if object.identity().is_some() {
-        let owner =
-            [container.users.inside(stat.st_uid), container.groups.inside(stat.st_gid), stat.st_mode & 0o777];
+        let owner = [
+            container.users.inside(stat.st_uid),
+            container.groups.inside(stat.st_gid),
+            stat.st_mode & 0o777,
+        ];
         into.record(Row::Owners, subject, "user, group and mode", join_values(owner));
     }
     match object.kind {
@@ -140,7 +144,8 @@ pub(super) fn record(
         ObjectKind::Pipe => {
             into.record(Row::Queues, subject, "the capacity", fcntl(&fd, FcntlArg::F_GETPIPE_SZ)?);
             into.record(Row::Queues, subject, UNREAD_BYTES, ioctl_fionread(&fd)?);
-            let has_ended = events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
+            let has_ended =
+                events(fd.as_fd(), PollFlags::HUP, Duration::ZERO)?.contains(PollFlags::HUP);
             into.record(
                 Row::Queues,
                 subject,
@@ -170,7 +175,8 @@ pub(super) fn record(
     Ok(())
 }
 
-/// Records a terminal's modes and window size. Records nothing for a terminal that has been hung up.
+/// Records a terminal's modes and window size. Records nothing for a terminal that has been hung
+/// up.
 fn record_terminal(subject: FactSubject, terminal: &OwnedFd, into: &mut Snapshot) {
     let (Ok(modes), Ok(size)) = (tcgetattr(terminal), tcgetwinsize(terminal)) else { return };
     let bits = [
@@ -180,5 +186,10 @@ fn record_terminal(subject: FactSubject, terminal: &OwnedFd, into: &mut Snapshot
         modes.local_modes.bits(),
     ];
     into.record(Row::Terminals, subject, "the set of modes", join_values(bits));
-    into.record(Row::Terminals, subject, "the size", format_args!("{}x{}", size.ws_col, size.ws_row));
+    into.record(
+        Row::Terminals,
+        subject,
+        "the size",
+        format_args!("{}x{}", size.ws_col, size.ws_row),
+    );
 }

@@ -2,11 +2,12 @@
 
 use std::io;
 
+use dray_process::sys::sched;
+
 use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
 use crate::verify::container::{Container, Process};
 use crate::verify::snapshot::{FactSubject, Snapshot, join_values};
-use dray_process::sys::sched;
 
 pub(in crate::verify) const ROOT: &str = "the root directory";
 pub(in crate::verify) const COREDUMP_FILTER: &str = "coredump_filter";
@@ -91,8 +92,8 @@ fn stat_fields<'a>(stat: &'a str) -> impl Fn(usize) -> &'a str {
     move |number| after_name.get(number - 3).copied().unwrap_or_default()
 }
 
-/// Records POSIX timers. Each has four lines (proc_pid_timers(5)); the third ends in a host TID, which is
-/// dropped.
+/// Records POSIX timers. Each has four lines (proc_pid_timers(5)); the third ends in a host TID,
+/// which is dropped.
 fn record_timers(subject: FactSubject, timers: &str, into: &mut Snapshot) {
     for [id, signal, notify, clock] in timers.lines().collect::<Vec<_>>().as_chunks().0 {
         let notify = notify.split('.').next().unwrap_or_default();
@@ -105,8 +106,8 @@ fn record_timers(subject: FactSubject, timers: &str, into: &mut Snapshot) {
     }
 }
 
-/// Records the number of child processes. Zombie children aren't in the cgroup, but their parent may still
-/// wait for them.
+/// Records the number of child processes. Zombie children aren't in the cgroup, but their parent
+/// may still wait for them.
 fn record_children(
     container: &Container,
     subject: FactSubject,

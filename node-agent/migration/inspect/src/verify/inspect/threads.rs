@@ -1,7 +1,9 @@
-//! Records per-thread state, and the process-wide fields of `/proc/PID/status` (proc_pid_status(5)).
+//! Records per-thread state, and the process-wide fields of `/proc/PID/status`
+//! (proc_pid_status(5)).
 
 use std::io;
 
+use dray_process::sys::sched;
 use rustix::process::Pid;
 use rustix::thread::{CpuSet, sched_getaffinity};
 
@@ -9,7 +11,6 @@ use crate::proc::{Fields, ProcDir};
 use crate::verify::Row;
 use crate::verify::container::{Container, IdMap, Process, Side};
 use crate::verify::snapshot::{FactSubject, NAME, Snapshot, join_values};
-use dray_process::sys::sched;
 
 pub(in crate::verify) const CPU_AFFINITY: &str = "the CPU affinity";
 pub(in crate::verify) const IO_PRIORITY: &str = "the I/O priority";
@@ -18,8 +19,8 @@ pub(in crate::verify) const TIMER_SLACK: &str = "timerslack_ns";
 /// The default timer slack of a thread.
 const DEFAULT_TIMER_SLACK_NS: &str = "50000";
 
-/// The `/proc/PID/status` fields of each thread that must be identical before and after a migration.
-/// `PROCESS_FIELDS` lists those of each process.
+/// The `/proc/PID/status` fields of each thread that must be identical before and after a
+/// migration. `PROCESS_FIELDS` lists those of each process.
 const THREAD_FIELDS: [(Row, &str); 8] = [
     (Row::Capabilities, "CapInh"),
     (Row::Capabilities, "CapPrm"),
@@ -37,8 +38,8 @@ const PROCESS_FIELDS: [(Row, &str); 4] = [
     (Row::Signals, "SigCgt"),
 ];
 
-/// System calls during which a thread shows the call's temporary signal mask instead of its own. 333 is
-/// `io_pgetevents`.
+/// System calls during which a thread shows the call's temporary signal mask instead of its own.
+/// 333 is `io_pgetevents`.
 const SIGMASK_SYSCALLS: [i64; 6] = [
     libc::SYS_pselect6,
     libc::SYS_ppoll,
@@ -98,8 +99,8 @@ fn record_process(
     Ok(())
 }
 
-/// Records whether a process is dumpable. Files in `/proc/PID` belong to the process's user if it is, and to
-/// root otherwise, so the flag can't be determined for root.
+/// Records whether a process is dumpable. Files in `/proc/PID` belong to the process's user if it
+/// is, and to root otherwise, so the flag can't be determined for root.
 fn record_dumpable(
     container: &Container,
     subject: FactSubject,
@@ -123,7 +124,8 @@ fn record_status(
     for &(row, name) in THREAD_FIELDS.iter() {
         into.record(row, subject, name, status.get(name));
     }
-    for (name, map) in [("Uid", &container.users), ("Gid", &container.groups), ("Groups", &container.groups)]
+    for (name, map) in
+        [("Uid", &container.users), ("Gid", &container.groups), ("Groups", &container.groups)]
     {
         into.record(Row::Credentials, subject, name, inside(status.get(name), map));
     }
@@ -132,13 +134,17 @@ fn record_status(
 }
 
 fn inside(ids: &str, map: &IdMap) -> String {
-    join_values(ids.split_ascii_whitespace().filter_map(|id| id.parse().ok()).map(|id| map.inside(id)))
+    join_values(
+        ids.split_ascii_whitespace().filter_map(|id| id.parse().ok()).map(|id| map.inside(id)),
+    )
 }
 
-/// Records each pending signal separately, so that extra signals from timers don't count as a difference
-/// after the restore. Skips `SIGSTOP`, which CRIU turns into a stopped state.
+/// Records each pending signal separately, so that extra signals from timers don't count as a
+/// difference after the restore. Skips `SIGSTOP`, which CRIU turns into a stopped state.
 fn record_pending_signals(subject: FactSubject, pending: u64, into: &mut Snapshot) {
-    for signal in (1..=64).filter(|signal| pending >> (signal - 1) & 1 == 1 && *signal != libc::SIGSTOP) {
+    for signal in
+        (1..=64).filter(|signal| pending >> (signal - 1) & 1 == 1 && *signal != libc::SIGSTOP)
+    {
         into.record(Row::Signals, subject, format_args!("signal {signal}"), "pending");
     }
 }
@@ -152,9 +158,19 @@ fn members(set: &CpuSet) -> impl Iterator<Item = usize> {
     (0..CpuSet::MAX_CPU).filter(|cpu| set.is_set(*cpu)).take(set.count() as usize)
 }
 
-fn record_scheduling(tid: i32, subject: FactSubject, dir: &ProcDir, into: &mut Snapshot) -> io::Result<()> {
+fn record_scheduling(
+    tid: i32,
+    subject: FactSubject,
+    dir: &ProcDir,
+    into: &mut Snapshot,
+) -> io::Result<()> {
     into.record(Row::Scheduling, subject, "the policy", sched::policy(tid)?);
-    into.record(Row::Scheduling, subject, "nice", rustix::process::getpriority_process(Pid::from_raw(tid))?);
+    into.record(
+        Row::Scheduling,
+        subject,
+        "nice",
+        rustix::process::getpriority_process(Pid::from_raw(tid))?,
+    );
     if let Some(priority) = sched::io_priority(tid)? {
         into.record(Row::Tuning, subject, IO_PRIORITY, priority);
     }

@@ -2,14 +2,13 @@
 
 use std::time::Instant;
 
-use rustix::io::Errno;
-
-use crate::pages::Extent;
 use dray_process::ranges::{PAGE, PAGE_BYTES, Span};
 use dray_process::sys::uffd::FillError;
+use rustix::io::Errno;
 
 use super::FaultServer;
 use crate::pager::error::{OUT_OF_MEMORY_TIMEOUT, ServeError};
+use crate::pages::Extent;
 
 /// The outcome of an attempt to copy pages into a restored process through userfaultfd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +17,8 @@ pub(super) enum FillOutcome {
     Filled,
     /// A pending userfaultfd event must be read first.
     Retry,
-    /// Some of the pages are no longer registered with the userfaultfd, or they span several mappings.
+    /// Some of the pages are no longer registered with the userfaultfd, or they span several
+    /// mappings.
     MappingChanged,
     /// The process has exited or called `exec`.
     ProcessGone,
@@ -29,9 +29,13 @@ pub(super) enum FillOutcome {
 }
 
 impl FaultServer<'_> {
-    /// Copies a range of pages into a restored process one at a time, skipping those that are no longer
-    /// registered with its userfaultfd.
-    pub(super) fn copy_page_by_page(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
+    /// Copies a range of pages into a restored process one at a time, skipping those that are no
+    /// longer registered with its userfaultfd.
+    pub(super) fn copy_page_by_page(
+        &mut self,
+        at: usize,
+        extent: Extent,
+    ) -> Result<FillOutcome, ServeError> {
         for page in (extent.span.start..extent.span.end).step_by(PAGE).map(Span::page) {
             match self.copy(at, extent.within(page))? {
                 FillOutcome::Filled => {}
@@ -42,8 +46,8 @@ impl FaultServer<'_> {
         Ok(FillOutcome::Filled)
     }
 
-    /// Copies a range of pages from the page store into a restored process, stopping at the first page that
-    /// the kernel rejects.
+    /// Copies a range of pages from the page store into a restored process, stopping at the first
+    /// page that the kernel rejects.
     pub(super) fn copy(&mut self, at: usize, extent: Extent) -> Result<FillOutcome, ServeError> {
         let client = &mut self.clients[at];
         let bytes = usize::try_from(extent.span.bytes()).unwrap_or_default().min(self.buffer.len());

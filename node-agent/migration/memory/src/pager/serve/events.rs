@@ -3,27 +3,27 @@
 use std::io;
 use std::os::fd::AsFd;
 
+use dray_process::ranges::Span;
+use dray_process::sys::uffd::UffdEvent;
 use nix::sys::resource::{UsageWho, getrusage};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
-
-use dray_process::ranges::Span;
-use dray_process::sys::uffd::UffdEvent;
 
 use super::super::space::MappingChange;
 use super::{Client, FaultServer, PollTimeout};
 use crate::pager::error::ServeError;
 
-/// Minimum number of address spaces being filled before the pager (userfaultfd handler) looks for those of
-/// exited processes.
+/// Minimum number of address spaces being filled before the pager (userfaultfd handler) looks for
+/// those of exited processes.
 pub(super) const PRUNE_THRESHOLD_MIN: usize = 32;
 
-/// How much the memory usage of the pager (userfaultfd handler) may always grow, regardless of container
-/// size.
+/// How much the memory usage of the pager (userfaultfd handler) may always grow, regardless of
+/// container size.
 const GROWTH_BYTES: u64 = 256 << 20;
 
-/// Returns the memory budget for a pager (userfaultfd handler) that starts now. In the worst case it must
-/// track each missing page as a separate range, which takes less than 1/64 of the page size.
+/// Returns the memory budget for a pager (userfaultfd handler) that starts now. In the worst case
+/// it must track each missing page as a separate range, which takes less than 1/64 of the page
+/// size.
 pub(super) fn memory_budget(missing_bytes: u64) -> u64 {
     peak_bytes() + GROWTH_BYTES + missing_bytes / 64
 }
@@ -34,13 +34,15 @@ fn peak_bytes() -> u64 {
 }
 
 impl FaultServer<'_> {
-    /// Polls for and processes userfaultfd events and messages from the container's shim and the node agent,
-    /// waiting up to `pause`.
+    /// Polls for and processes userfaultfd events and messages from the container's shim and the
+    /// node agent, waiting up to `pause`.
     pub(super) fn poll_events(&mut self, pause: PollTimeout) -> Result<(), ServeError> {
-        let wanted = |client: &Client| if client.stuck { PollFlags::empty() } else { PollFlags::IN };
+        let wanted =
+            |client: &Client| if client.stuck { PollFlags::empty() } else { PollFlags::IN };
         let clients = self.clients.iter();
-        let mut fds: Vec<PollFd<'_>> =
-            clients.map(|client| PollFd::from_borrowed_fd(client.uffd.as_fd(), wanted(client))).collect();
+        let mut fds: Vec<PollFd<'_>> = clients
+            .map(|client| PollFd::from_borrowed_fd(client.uffd.as_fd(), wanted(client)))
+            .collect();
         fds.extend(self.fetcher.poll_fds());
         let count = match poll(&mut fds, Some(&pause.time())) {
             Ok(count) => count,
@@ -65,8 +67,9 @@ impl FaultServer<'_> {
         ready.into_iter().try_for_each(|at| self.read(at))
     }
 
-    /// Reads the userfaultfd events of one address space. If no file descriptor is free for a forked child,
-    /// the event stays unread and the parent blocks, until other processes exit or are completely filled.
+    /// Reads the userfaultfd events of one address space. If no file descriptor is free for a
+    /// forked child, the event stays unread and the parent blocks, until other processes exit or
+    /// are completely filled.
     fn read(&mut self, at: usize) -> Result<(), ServeError> {
         let read = self.clients[at].uffd.read();
         self.clients[at].stuck = read.as_ref().is_err_and(lacks_descriptor);
@@ -83,15 +86,17 @@ impl FaultServer<'_> {
 
     fn handle_event(&mut self, at: usize, message: UffdEvent) {
         let client = &mut self.clients[at];
-        client.is_cursor_stale |= matches!(message, UffdEvent::Remapped { .. } | UffdEvent::Unmapped(_));
+        client.is_cursor_stale |=
+            matches!(message, UffdEvent::Remapped { .. } | UffdEvent::Unmapped(_));
         match message {
             UffdEvent::Fault { address } => drop(client.faults.insert(address)),
             UffdEvent::Removed(span) => client.space.apply(MappingChange::Removed(span)),
             UffdEvent::Unmapped(span) => client.space.apply(MappingChange::Unmapped(span)),
             UffdEvent::Remapped { from, to, bytes } => {
-                client
-                    .space
-                    .apply(MappingChange::Moved { from: Span { start: from, end: from + bytes }, to });
+                client.space.apply(MappingChange::Moved {
+                    from: Span { start: from, end: from + bytes },
+                    to,
+                });
             }
             UffdEvent::Forked(uffd) => {
                 client.shares_store = true;
@@ -99,7 +104,11 @@ impl FaultServer<'_> {
                 let space = client.space.clone();
                 let cursor = client.cursor;
                 let is_cursor_stale = client.is_cursor_stale;
-                self.clients.push(Client { cursor, is_cursor_stale, ..Client::new(uffd, space, true) });
+                self.clients.push(Client {
+                    cursor,
+                    is_cursor_stale,
+                    ..Client::new(uffd, space, true)
+                });
                 if self.clients.len() >= self.prune_threshold {
                     self.prune();
                 }
@@ -107,8 +116,8 @@ impl FaultServer<'_> {
         }
     }
 
-    /// Marks the address spaces of exited processes as gone, so that their userfaultfds get closed. The
-    /// kernel sends no userfaultfd event when a process exits.
+    /// Marks the address spaces of exited processes as gone, so that their userfaultfds get closed.
+    /// The kernel sends no userfaultfd event when a process exits.
     fn prune(&mut self) {
         for client in self.clients.iter_mut() {
             client.gone = client.gone || client.uffd.has_exited();

@@ -27,7 +27,8 @@ impl Queue {
             return Ok(Self(vec![unread_bytes(fd)?.into()]));
         }
 
-        // Peeking at any but the first would need `SO_PEEK_OFF`, which a killed agent would leave set.
+        // Peeking at any but the first would need `SO_PEEK_OFF`, which a killed agent would leave
+        // set.
         let buffers = socket.sock.list("sk_receive_queue", "sk_buff", "list")?;
         buffers.iter().map(|buffer| message(buffer, unix)).collect::<Result<_>>().map(Self)
     }
@@ -43,7 +44,11 @@ impl Queue {
         }
 
         script.switch_to(sender.process);
-        script.push(Step::ResizeBuffers { fd: sender.fd, send_bytes: BUFFER_BYTES_MAX, receive_bytes: 0 });
+        script.push(Step::ResizeBuffers {
+            fd: sender.fd,
+            send_bytes: BUFFER_BYTES_MAX,
+            receive_bytes: 0,
+        });
         for message in &self.0 {
             send(sender.fd, message, script);
         }

@@ -1,4 +1,5 @@
-//! The complete layouts of structs: each member's place and width, including those of nested structs.
+//! The complete layouts of structs: each member's place and width, including those of nested
+//! structs.
 
 use std::collections::HashMap;
 
@@ -80,7 +81,9 @@ impl Sections<'_> {
     fn resolve(&self, id: usize) -> Option<usize> {
         let at = *self.offsets.get(id)?;
         match kind_of(word(self.types, at.checked_add(4)?)?) {
-            kind::TYPEDEF..=kind::RESTRICT | kind::TYPE_TAG => self.resolve(word(self.types, at + 8)?),
+            kind::TYPEDEF..=kind::RESTRICT | kind::TYPE_TAG => {
+                self.resolve(word(self.types, at + 8)?)
+            }
             _ => Some(at),
         }
     }

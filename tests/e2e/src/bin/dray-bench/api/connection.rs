@@ -1,11 +1,12 @@
 //! Connections and requests that the API benchmarks share.
 
+use std::path::Path;
+use std::time::Instant;
+
 use anyhow::Result;
 use dray_pki::connect::ExpectedPeer;
 use dray_pki::tls::{CertificateFiles, Credentials};
 use dray_proto::v1 as wire;
-use std::path::Path;
-use std::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 use wire::workload_service_client::WorkloadServiceClient;
 
@@ -21,7 +22,10 @@ pub(super) struct Servers {
 impl Servers {
     pub(super) fn new(certificates: &Path, addresses: Vec<String>) -> Result<Servers> {
         let [ca, cert, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| certificates.join(name));
-        Ok(Servers { credentials: Credentials::load(&CertificateFiles { ca, cert, key })?, addresses })
+        Ok(Servers {
+            credentials: Credentials::load(&CertificateFiles { ca, cert, key })?,
+            addresses,
+        })
     }
 
     /// Returns a new HTTP/2 connection. Consecutive numbers go to different members.
@@ -29,7 +33,11 @@ impl Servers {
         self.connect_with(number, |endpoint| endpoint)
     }
 
-    pub(super) fn connect_with(&self, number: usize, settings: fn(Endpoint) -> Endpoint) -> Result<Channel> {
+    pub(super) fn connect_with(
+        &self,
+        number: usize,
+        settings: fn(Endpoint) -> Endpoint,
+    ) -> Result<Channel> {
         let address = &self.addresses[number % self.addresses.len()];
         Ok(self.credentials.channel_with(address, ExpectedPeer::AnyScheduler, settings)?)
     }
@@ -39,18 +47,23 @@ impl Servers {
 pub(super) fn apply_request(name: &str, replicas: u32, version: u64) -> wire::ApplyWorkloadRequest {
     let labels = [(VERSION.into(), version.to_string())].into();
     let metadata = wire::Metadata { name: name.into(), labels, ..Default::default() };
-    let container = wire::Container { name: "main".into(), image: "busybox:1".into(), ..Default::default() };
+    let container =
+        wire::Container { name: "main".into(), image: "busybox:1".into(), ..Default::default() };
     let template = wire::Template { containers: vec![container], ..Default::default() };
-    let spec =
-        wire::WorkloadSpec { replicas: Some(replicas), template: Some(template), ..Default::default() };
+    let spec = wire::WorkloadSpec {
+        replicas: Some(replicas),
+        template: Some(template),
+        ..Default::default()
+    };
     let workload = wire::Workload { metadata: Some(metadata), spec: Some(spec), status: None };
     wire::ApplyWorkloadRequest { workload: Some(workload), ..Default::default() }
 }
 
 /// Creates or updates a workload without tasks, and returns it.
 pub(super) async fn write(channel: &Channel, name: &str, version: u64) -> Result<wire::Workload> {
-    let applied =
-        WorkloadServiceClient::new(channel.clone()).apply_workload(apply_request(name, 0, version)).await?;
+    let applied = WorkloadServiceClient::new(channel.clone())
+        .apply_workload(apply_request(name, 0, version))
+        .await?;
     Ok(applied.into_inner().workload.unwrap_or_default())
 }
 

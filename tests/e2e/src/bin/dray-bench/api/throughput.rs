@@ -1,10 +1,9 @@
-//! Linearizable reads and writes per second, over gRPC and REST. Dray and etcd take turns, with the same number of
-//! clients. Each client has its own connection and its own object, and etcd's value is an encoded workload.
+//! Linearizable reads and writes per second, over gRPC and REST. Dray and etcd take turns, with the
+//! same number of clients. Each client has its own connection and its own object, and etcd's value
+//! is an encoded workload.
 
-use super::connection::{Servers, VERSION, timed, write};
-use crate::etcd::EtcdCluster;
-use crate::report::{BaselineSamples, BenchReport, median};
-use crate::scale::workload;
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -13,13 +12,17 @@ use futures::future::try_join_all;
 use http_body_util::BodyExt;
 use prost::Message;
 use serde_json::{Value, json};
-use std::time::{Duration, Instant};
 use tonic::body::Body;
 use tonic::codegen::http::{self, uri::PathAndQuery};
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 use tower::ServiceExt;
 use wire::workload_service_client::WorkloadServiceClient;
+
+use super::connection::{Servers, VERSION, timed, write};
+use crate::etcd::EtcdCluster;
+use crate::report::{BaselineSamples, BenchReport, median};
+use crate::scale::workload;
 
 const CLIENTS: usize = 32;
 /// Number of turns that each system gets in each case, and the length of one.
@@ -50,7 +53,8 @@ struct Client {
     etcd_value: Option<Vec<u8>>,
 }
 
-/// etcd's `PutRequest`. Without a value, it is also a `RangeRequest`, which is linearizable by default.
+/// etcd's `PutRequest`. Without a value, it is also a `RangeRequest`, which is linearizable by
+/// default.
 #[derive(Message)]
 struct KeyValue {
     #[prost(string, tag = "1")]
@@ -73,7 +77,8 @@ pub(super) async fn measure(schedulers: &Servers, report: &mut BenchReport) -> R
     let members = EtcdCluster::start_with_tls();
     let mut etcd = match &members {
         Ok(members) => {
-            clients(&Servers::new(&members.certificates(), members.addresses())?, Some(value)).await?
+            clients(&Servers::new(&members.certificates(), members.addresses())?, Some(value))
+                .await?
         }
         Err(error) => {
             println!("skipping the etcd baseline: {error:#}");
@@ -89,8 +94,8 @@ pub(super) async fn measure(schedulers: &Servers, report: &mut BenchReport) -> R
                 theirs.take_turn(&mut etcd, case).await?;
             }
         }
-        let [rates, latencies] =
-            [&theirs.per_s, &theirs.latencies_ms].map(|values| [BaselineSamples { name: "etcd", values }]);
+        let [rates, latencies] = [&theirs.per_s, &theirs.latencies_ms]
+            .map(|values| [BaselineSamples { name: "etcd", values }]);
         report.add_compared(&format!("api.{name}.per_s"), "1/s", median(&ours.per_s), &rates);
         report.add_percentiles(&format!("api.{name}"), &ours.latencies_ms, &latencies);
     }
@@ -114,9 +119,10 @@ impl Samples {
     /// Lets each client send one request after another for a turn.
     async fn take_turn(&mut self, clients: &mut [Client], case: Case) -> Result<()> {
         let started = Instant::now();
-        let took = try_join_all(clients.iter_mut().map(|client| client.repeat(case, started + TURN)))
-            .await?
-            .concat();
+        let took =
+            try_join_all(clients.iter_mut().map(|client| client.repeat(case, started + TURN)))
+                .await?
+                .concat();
         self.per_s.push(f64::from(u32::try_from(took.len())?) / started.elapsed().as_secs_f64());
         self.latencies_ms.extend(took);
         Ok(())
@@ -163,10 +169,16 @@ impl Client {
         match case {
             Case::GrpcRead => self.etcd_grpc("/etcdserverpb.KV/Range", &[]).await,
             Case::GrpcWrite => self.etcd_grpc("/etcdserverpb.KV/Put", value).await,
-            Case::RestRead => self.rest("POST", "/v3/kv/range", Some(json!({ "key": key() }))).await,
+            Case::RestRead => {
+                self.rest("POST", "/v3/kv/range", Some(json!({ "key": key() }))).await
+            }
             Case::RestWrite => {
-                self.rest("POST", "/v3/kv/put", Some(json!({ "key": key(), "value": BASE64.encode(value) })))
-                    .await
+                self.rest(
+                    "POST",
+                    "/v3/kv/put",
+                    Some(json!({ "key": key(), "value": BASE64.encode(value) })),
+                )
+                .await
             }
         }
     }
@@ -175,14 +187,17 @@ impl Client {
         let mut grpc = tonic::client::Grpc::new(self.channel.clone());
         grpc.ready().await?;
         let request = tonic::Request::new(KeyValue { key: self.name.clone(), value: value.into() });
-        grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::<KeyValue, ()>::default()).await?;
+        grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::<KeyValue, ()>::default())
+            .await?;
         Ok(())
     }
 
     async fn rest(&self, verb: &str, path: &str, body: Option<Value>) -> Result<()> {
         let body = body.map_or_else(Body::empty, |body| Body::new(body.to_string()));
-        let request =
-            http::Request::builder().method(verb).uri(path).header("content-type", "application/json");
+        let request = http::Request::builder()
+            .method(verb)
+            .uri(path)
+            .header("content-type", "application/json");
         let (head, body) = self.channel.clone().oneshot(request.body(body)?).await?.into_parts();
         let text = body.collect().await?.to_bytes();
         ensure!(

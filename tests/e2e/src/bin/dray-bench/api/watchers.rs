@@ -1,16 +1,19 @@
-//! What a thousand watchers of one workload cost, when they read and when they don't. Each group has a scheduler of
-//! its own, so that neither reuses the other's memory. The writer uses the third.
+//! What a thousand watchers of one workload cost, when they read and when they don't. Each group
+//! has a scheduler of its own, so that neither reuses the other's memory. The writer uses the
+//! third.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use dray_proto::v1 as wire;
+use futures::future::{try_join, try_join_all};
+use tonic::Streaming;
+use tonic::transport::{Channel, Endpoint};
+use wire::workload_service_client::WorkloadServiceClient;
 
 use super::connection::{Servers, VERSION, timed, write};
 use crate::report::{BaselineSamples, BenchReport};
 use crate::scale::{HollowCluster, resident_mib};
-use anyhow::{Context, Result};
-use dray_proto::v1 as wire;
-use futures::future::{try_join, try_join_all};
-use std::time::Duration;
-use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
-use wire::workload_service_client::WorkloadServiceClient;
 
 const WATCHERS: usize = 1_000;
 /// Well below a scheduler's limit on the streams of one connection.
@@ -70,10 +73,15 @@ pub(super) async fn measure(
 
     let pid = cluster.pid("scheduler-2")?;
     let before = resident_mib(pid)?;
-    // With the default window, the client's HTTP/2 library would buffer all changes, and nothing would stall.
+    // With the default window, the client's HTTP/2 library would buffer all changes, and nothing
+    // would stall.
     let small_window = |endpoint: Endpoint| endpoint.initial_stream_window_size(1024);
     let mut watches = start(|| schedulers.connect_with(1, small_window), writer.version).await?;
-    report.add_percentiles("api.stalled_watchers.write", &writer.write_in_a_row().await?, &baseline);
+    report.add_percentiles(
+        "api.stalled_watchers.write",
+        &writer.write_in_a_row().await?,
+        &baseline,
+    );
     report.add("api.stalled_watchers.memory_growth", "MiB", resident_mib(pid)? - before);
     // By now all queues are full, so more writes should take no more memory.
     let before = resident_mib(pid)?;
@@ -88,7 +96,9 @@ async fn start(connect: impl Fn() -> Result<Channel>, version: u64) -> Result<Ve
     while watches.len() < WATCHERS {
         let mut client = WorkloadServiceClient::new(connect()?);
         for _ in 0..WATCHERS_PER_CONNECTION {
-            watches.push(client.watch_workloads(wire::WatchWorkloadsRequest::default()).await?.into_inner());
+            watches.push(
+                client.watch_workloads(wire::WatchWorkloadsRequest::default()).await?.into_inner(),
+            );
         }
     }
     until_all_see(&mut watches, version).await?;
@@ -104,8 +114,15 @@ async fn until_all_see(watches: &mut [Watch], version: u64) -> Result<()> {
 
 async fn until_seen(watch: &mut Watch, version: &str) -> Result<()> {
     loop {
-        let workload = watch.message().await?.context("a watch has ended")?.object.unwrap_or_default();
-        if workload.metadata.unwrap_or_default().labels.get(VERSION).is_some_and(|seen| seen == version) {
+        let workload =
+            watch.message().await?.context("a watch has ended")?.object.unwrap_or_default();
+        if workload
+            .metadata
+            .unwrap_or_default()
+            .labels
+            .get(VERSION)
+            .is_some_and(|seen| seen == version)
+        {
             return Ok(());
         }
     }

@@ -21,13 +21,14 @@ pub(super) fn in_freeze(migrate: impl FnOnce() -> Result<Sample>) -> Result<u32>
     };
 
     // The recording has begun when the shell prints, and ends with the shell's input.
-    let mut recorder =
-        perf("record -o perf.data -a -N -m 64M -k monotonic -e raw_syscalls:sys_enter --exclude-perf -q")
-            .args(["--", "sh", "-c", "echo; exec cat"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .context("failed to run perf")?;
+    let mut recorder = perf(
+        "record -o perf.data -a -N -m 64M -k monotonic -e raw_syscalls:sys_enter --exclude-perf -q",
+    )
+    .args(["--", "sh", "-c", "echo; exec cat"])
+    .stdin(Stdio::piped())
+    .stdout(Stdio::piped())
+    .spawn()
+    .context("failed to run perf")?;
     recorder
         .stdout
         .as_mut()

@@ -52,15 +52,17 @@ impl DirtyRate {
     }
 }
 
-/// Name of the metric for the extra downtime of 1 GiB over 16 MiB. Memory size alone must not increase
-/// downtime.
+/// Name of the metric for the extra downtime of 1 GiB over 16 MiB. Memory size alone must not
+/// increase downtime.
 pub(crate) const LARGE_OVER_SMALLEST_METRIC: &str = "migrate.stall.1GiB_over_16MiB.p50";
 
 impl MigrationCase {
     /// The reference case that 1 GiB is compared with.
-    pub(crate) const SMALLEST: MigrationCase = MigrationCase { mib: 16, rate: DirtyRate::Idle, link: None };
+    pub(crate) const SMALLEST: MigrationCase =
+        MigrationCase { mib: 16, rate: DirtyRate::Idle, link: None };
     /// The 1 GiB case, whose downtime must be close to that of the smallest case.
-    pub(crate) const LARGE: MigrationCase = MigrationCase { mib: 1024, rate: DirtyRate::Idle, link: None };
+    pub(crate) const LARGE: MigrationCase =
+        MigrationCase { mib: 1024, rate: DirtyRate::Idle, link: None };
 
     /// Returns all cases, smallest first.
     pub(crate) fn all() -> Vec<MigrationCase> {
@@ -75,8 +77,11 @@ impl MigrationCase {
 
     /// Returns a name such as `1GiB.50MBps.1gbit`.
     pub(crate) fn name(self) -> String {
-        let size =
-            if self.mib < 1024 { format!("{}MiB", self.mib) } else { format!("{}GiB", self.mib / 1024) };
+        let size = if self.mib < 1024 {
+            format!("{}MiB", self.mib)
+        } else {
+            format!("{}GiB", self.mib / 1024)
+        };
         let rate = match self.rate {
             DirtyRate::Idle => "idle",
             DirtyRate::FiftyMegabytes => "50MBps",
@@ -84,15 +89,15 @@ impl MigrationCase {
         format!("{size}.{rate}.{}", self.link.unwrap_or("unlimited"))
     }
 
-    /// Returns the number of plain-CRIU baseline runs, if this case has that baseline. Plain CRIU uses no
-    /// link and is unaffected by the dirty rate.
+    /// Returns the number of plain-CRIU baseline runs, if this case has that baseline. Plain CRIU
+    /// uses no link and is unaffected by the dirty rate.
     pub(crate) fn plain_criu_runs(self) -> Option<u32> {
         let measured = self.rate == DirtyRate::Idle && self.link.is_none();
         measured.then_some(if self.mib <= 1024 { 10 } else { 3 })
     }
 
-    /// Returns the time after which no more migrations start. Cases that finish all runs within minutes have
-    /// no budget.
+    /// Returns the time after which no more migrations start. Cases that finish all runs within
+    /// minutes have no budget.
     pub(crate) fn budget(self, budget: Duration) -> Option<Duration> {
         (self.link.is_some() || self.mib > 1024).then_some(budget)
     }
@@ -101,15 +106,20 @@ impl MigrationCase {
     pub(crate) fn thresholds(self, soft_dirty: bool) -> Vec<Threshold> {
         let name = self.name();
         let bar = |metric, max, breakdown| Threshold { metric, max, breakdown };
-        let stall =
-            |&(share, max): &(&str, f64)| bar(format!("migrate.stall.{name}.{share}"), max, Breakdown::Steps);
+        let stall = |&(share, max): &(&str, f64)| {
+            bar(format!("migrate.stall.{name}.{share}"), max, Breakdown::Steps)
+        };
         let mut bars: Vec<Threshold> = self.downtime_limits().iter().map(stall).collect();
         if self == MigrationCase::LARGE {
             let max = if soft_dirty { 20.0 } else { 85.0 };
             bars.push(bar(LARGE_OVER_SMALLEST_METRIC.to_owned(), max, Breakdown::StepsVsSmallest));
         }
         let over = |share| {
-            bar(format!("migrate.stall_over_freeze.{name}.{share}"), 20.0, Breakdown::DowntimeVsFreeze)
+            bar(
+                format!("migrate.stall_over_freeze.{name}.{share}"),
+                20.0,
+                Breakdown::DowntimeVsFreeze,
+            )
         };
         bars.extend(["p50", "p99"].map(over));
         bars.push(bar(format!("agent.memory.{name}"), 30.0, Breakdown::Memory));
@@ -133,7 +143,8 @@ mod tests {
 
     #[test]
     fn case_names() {
-        let names: Vec<String> = MigrationCase::all().into_iter().map(MigrationCase::name).collect();
+        let names: Vec<String> =
+            MigrationCase::all().into_iter().map(MigrationCase::name).collect();
         assert_eq!(names.len(), 16);
         assert_eq!(names[0], "16MiB.idle.unlimited");
         assert_eq!(names[15], "4GiB.50MBps.1gbit");
@@ -142,12 +153,19 @@ mod tests {
     #[test]
     fn thresholds_match_design() {
         let most = |case: MigrationCase, soft_dirty, figure: &str| {
-            case.thresholds(soft_dirty).into_iter().find(|bar| bar.metric == figure).map(|bar| bar.max)
+            case.thresholds(soft_dirty)
+                .into_iter()
+                .find(|bar| bar.metric == figure)
+                .map(|bar| bar.max)
         };
         for (case, figure, expected) in [
             (MigrationCase::SMALLEST, "migrate.stall.16MiB.idle.unlimited.p50", Some(60.0)),
             (MigrationCase::SMALLEST, "migrate.stall.16MiB.idle.unlimited.p99", Some(150.0)),
-            (MigrationCase::SMALLEST, "migrate.stall_over_freeze.16MiB.idle.unlimited.p99", Some(20.0)),
+            (
+                MigrationCase::SMALLEST,
+                "migrate.stall_over_freeze.16MiB.idle.unlimited.p99",
+                Some(20.0),
+            ),
             (MigrationCase::SMALLEST, LARGE_OVER_SMALLEST_METRIC, None),
             (MigrationCase::LARGE, LARGE_OVER_SMALLEST_METRIC, Some(85.0)),
             (MigrationCase::LARGE, "agent.memory.1GiB.idle.unlimited", Some(30.0)),
@@ -167,6 +185,8 @@ mod tests {
             .map(MigrationCase::name)
             .collect();
         assert_eq!(without.len(), 6);
-        assert!(without.iter().all(|name| name.ends_with("unlimited") && !name.starts_with("4GiB")));
+        assert!(
+            without.iter().all(|name| name.ends_with("unlimited") && !name.starts_with("4GiB"))
+        );
     }
 }

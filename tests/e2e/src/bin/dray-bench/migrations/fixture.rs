@@ -1,6 +1,7 @@
 //! Benchmark fixture: one application under client load, migrated back and forth between two nodes.
 
-use super::case::MigrationCase;
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use dray_e2e::client::{CounterClient, REQUEST_INTERVAL, now_us};
 use dray_e2e::cluster::Cluster;
@@ -8,7 +9,8 @@ use dray_e2e::load::LoadClient;
 use dray_e2e::manifest::load;
 use dray_e2e::view::Migration;
 use dray_e2e::wait;
-use std::time::Duration;
+
+use super::case::MigrationCase;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Upper bound for migrating the largest case over the slowest link.
@@ -74,13 +76,15 @@ fn manifest(case: MigrationCase) -> String {
     load("load", 1, &arguments, u64::from(case.mib) + MARGIN_MIB, "{ timeout: 5m }")
 }
 
-/// Migrates the task, retrying while the previous migration is still transferring memory. Uses a single
-/// `--wait` process, because polling would take CPU time from the measurement.
+/// Migrates the task, retrying while the previous migration is still transferring memory. Uses a
+/// single `--wait` process, because polling would take CPU time from the measurement.
 fn migrate(cluster: &Cluster, target: &str) -> Result<Migration> {
-    let known: Vec<String> = cluster.migrations()?.into_iter().map(|migration| migration.name).collect();
+    let known: Vec<String> =
+        cluster.migrations()?.into_iter().map(|migration| migration.name).collect();
     let migration = wait::until("the migration to be accepted", MIGRATION_TIMEOUT, || {
         let followed = cluster.ctl(&["migrate", "load-0", "--to", target, "--wait"]);
-        let new = cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
+        let new =
+            cluster.migrations()?.into_iter().find(|migration| !known.contains(&migration.name));
         if new.is_some() { Ok(new) } else { followed.map(|_| None) }
     })?;
     ensure!(

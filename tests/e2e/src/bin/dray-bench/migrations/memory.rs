@@ -1,9 +1,10 @@
 //! Memory usage of the node agents and shims.
 
+use std::fmt;
+
 use anyhow::{Context, Result};
 use dray_e2e::cluster::Cluster;
 use dray_e2e::process;
-use std::fmt;
 
 /// Memory usage of one process, in MiB.
 #[derive(Debug, Clone, PartialEq)]
@@ -97,8 +98,7 @@ mod tests {
 
     #[test]
     fn parses_and_formats_proc_status() {
-        let status =
-            "VmHWM:\t 4096 kB\nVmRSS:\t 3072 kB\nRssAnon:\t 1024 kB\nRssFile:\t 2048 kB\nRssShmem:\t 0 kB\n";
+        let status = "VmHWM:\t 4096 kB\nVmRSS:\t 3072 kB\nRssAnon:\t 1024 kB\nRssFile:\t 2048 kB\nRssShmem:\t 0 kB\n";
         let memory = parse(status, "x").unwrap();
         let expected = "x: 3.0 MiB: 1.0 anonymous, 2.0 file-backed, 0.0 shared; peak 4.0";
         assert_eq!(memory.to_string(), expected);

@@ -1,13 +1,15 @@
 //! Samples collected from the migrations of one benchmark case.
 
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use dray_e2e::link::bytes_per_second;
+
 use super::case::MigrationCase;
 use super::fixture::{MigrationFixture, MigrationTiming};
 use super::memory::ClusterMemory;
 use super::steps::StepDurations;
 use crate::report::millis;
-use anyhow::Result;
-use dray_e2e::link::bytes_per_second;
-use std::time::{Duration, Instant};
 
 /// Number of worst migrations to print individually.
 const TOP_MIGRATIONS: usize = 5;
@@ -24,7 +26,8 @@ pub(crate) struct MigrationSamples {
     pub(crate) throughput_by_link: Vec<f64>,
     /// The speed of the first pre-copy round, in GB/s.
     pub(crate) throughput: Vec<f64>,
-    /// The speed of a minimal program that takes turns with the migrations, if the case is large and idle.
+    /// The speed of a minimal program that takes turns with the migrations, if the case is large
+    /// and idle.
     pub(crate) plain_throughput: Vec<f64>,
     pub(crate) steps: StepDurations,
     /// Whether dirty pages were tracked with soft-dirty bits.
@@ -69,7 +72,10 @@ impl MigrationSamples {
             self.throughput_by_link.push(bytes / (float(total_us) / 1e6) / link);
         }
         self.throughput.extend(
-            migration.rounds.first().map(|round| float(round.sent_bytes) / float(round.took_us) / 1e3),
+            migration
+                .rounds
+                .first()
+                .map(|round| float(round.sent_bytes) / float(round.took_us) / 1e3),
         );
         self.steps.add(&migration);
         self.soft_dirty = migration.params.dirty_tracking == "softDirty";
@@ -80,7 +86,10 @@ impl MigrationSamples {
         let mut pairs: Vec<_> = self.downtimes.iter().zip(&self.freezes).collect();
         pairs.sort_by(|(a, b), (c, d)| (*c - *d).total_cmp(&(*a - *b)));
         let line = |(stall, freeze): &(&f64, &f64)| {
-            format!("  downtime {stall:.1} ms, freeze {freeze:.1} ms: {:.1} ms more\n", *stall - *freeze)
+            format!(
+                "  downtime {stall:.1} ms, freeze {freeze:.1} ms: {:.1} ms more\n",
+                *stall - *freeze
+            )
         };
         pairs.iter().take(TOP_MIGRATIONS).map(line).collect()
     }

@@ -1,8 +1,10 @@
 //! Durations of the individual migration steps on source and target.
 
-use crate::report::{median, millis};
-use dray_e2e::view::Migration;
 use std::collections::BTreeMap;
+
+use dray_e2e::view::Migration;
+
+use crate::report::{median, millis};
 
 /// Step durations in milliseconds, keyed by side and step name, in start order.
 #[derive(Debug, Clone, Default)]

@@ -1,15 +1,17 @@
-//! A common run/remove interface for Dray, podman and Docker. All three reach the registry over the cluster's
-//! underlay. Only Dray's containers get a network, which favors the other two.
+//! A common run/remove interface for Dray, podman and Docker. All three reach the registry over the
+//! cluster's underlay. Only Dray's containers get a network, which favors the other two.
 
-use crate::baselines::ULIMIT_FLAGS;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use dray_e2e::cluster::{Cluster, built_binary};
 use dray_e2e::registry::{Registry, in_netns, sh};
 use dray_e2e::wait;
 use rustix::process::{Pid, Signal, kill_process};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+
+use crate::baselines::ULIMIT_FLAGS;
 
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -26,15 +28,19 @@ pub(super) struct Engine {
 
 impl Engine {
     pub(super) fn dray(cluster: &Cluster) -> Result<Engine> {
-        let command =
-            format!("DRAY_LOCAL_DIR={} {}", cluster.dir().display(), built_binary("clusterctl")?.display());
+        let command = format!(
+            "DRAY_LOCAL_DIR={} {}",
+            cluster.dir().display(),
+            built_binary("clusterctl")?.display()
+        );
         Engine::new(cluster, cluster.data_dir("node-1")?.join("images"), command, String::new())
     }
 
     pub(super) fn podman(cluster: &Cluster, dir: &Path) -> Result<Engine> {
         let command = format!(
-            "podman --runtime runc --cgroup-manager cgroupfs --events-backend none --storage-driver overlay \
-             --storage-opt overlay.skip_mount_home=true --root {0}/podman --runroot {0}/run --tmpdir {0}/tmp",
+            "podman --runtime runc --cgroup-manager cgroupfs --events-backend none \
+             --storage-driver overlay --storage-opt overlay.skip_mount_home=true --root \
+             {0}/podman --runroot {0}/run --tmpdir {0}/tmp",
             dir.display()
         );
         Engine::new(
@@ -48,8 +54,12 @@ impl Engine {
     pub(super) fn docker(cluster: &Cluster, dir: &Path, registry: &Registry) -> Result<Engine> {
         sh(dir, "command -v dockerd")?;
         let socket = format!("-H unix://{}/socket", dir.display());
-        let mut engine =
-            Engine::new(cluster, dir.join("docker"), format!("docker {socket}"), "--network none".into())?;
+        let mut engine = Engine::new(
+            cluster,
+            dir.join("docker"),
+            format!("docker {socket}"),
+            "--network none".into(),
+        )?;
         // Docker needs a pure cgroup v1 or v2 tree, so mount one in a private mount namespace.
         let script = format!(
             "umount -R /sys/fs/cgroup; mount -t cgroup2 cgroup2 /sys/fs/cgroup
@@ -65,8 +75,19 @@ impl Engine {
         Ok(engine)
     }
 
-    fn new(cluster: &Cluster, store: PathBuf, command: String, run_options: String) -> Result<Engine> {
-        Ok(Engine { store, command, run_options, netns: cluster.netns("scheduler-1")?, daemon: None })
+    fn new(
+        cluster: &Cluster,
+        store: PathBuf,
+        command: String,
+        run_options: String,
+    ) -> Result<Engine> {
+        Ok(Engine {
+            store,
+            command,
+            run_options,
+            netns: cluster.netns("scheduler-1")?,
+            daemon: None,
+        })
     }
 
     /// Runs a container that exits immediately, pulling its image if not present.
@@ -76,7 +97,9 @@ impl Engine {
 
     /// Removes the engine's only image, and waits until its layers are deleted.
     pub(super) fn remove(&self, image: &str) -> Result<()> {
-        wait::until_ok("the image to be unused", ENGINE_TIMEOUT, || self.call(&format!("image rm {image}")))?;
+        wait::until_ok("the image to be unused", ENGINE_TIMEOUT, || {
+            self.call(&format!("image rm {image}"))
+        })?;
         wait::until_ok("the layers to be removed", ENGINE_TIMEOUT, || {
             // These names match the first files of each layer.
             let left = sh(&self.store, "find . -name busybox -o -name 'aa??' | head -1")?;
@@ -86,7 +109,8 @@ impl Engine {
     }
 
     fn call(&self, arguments: &str) -> Result<()> {
-        in_netns(&self.netns, || sh(Path::new("/"), &format!("{} {arguments}", self.command))).map(drop)
+        in_netns(&self.netns, || sh(Path::new("/"), &format!("{} {arguments}", self.command)))
+            .map(drop)
     }
 }
 

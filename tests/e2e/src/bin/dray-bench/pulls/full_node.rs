@@ -1,13 +1,16 @@
-//! Benchmarks a container's start on a node that runs 200 others, by turns with an empty node and podman.
+//! Benchmarks a container's start on a node that runs 200 others, by turns with an empty node and
+//! podman.
 
-use super::engines::Engine;
-use super::{serve, timed};
-use crate::report::{BaselineSamples, BenchReport, median};
+use std::time::Duration;
+
 use anyhow::Result;
 use dray_e2e::cluster::{Cluster, ClusterSize, clusters_dir, with_cluster};
 use dray_e2e::registry::Layer;
 use serde_json::json;
-use std::time::Duration;
+
+use super::engines::Engine;
+use super::{serve, timed};
+use crate::report::{BaselineSamples, BenchReport, median};
 
 const SIZE: ClusterSize = ClusterSize { schedulers: 1, nodes: 2 };
 const NEIGHBORS: u32 = 200;

@@ -19,7 +19,8 @@ const WRITING: &str = "-R 100";
 const RECONNECTING: &str = "-R 20 --connect";
 const COPY_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
-const DEFAULT: Database = Database { shared_buffers_mib: 128, scale: 5, ballast_gib: 0, replicas: 1 };
+const DEFAULT: Database =
+    Database { shared_buffers_mib: 128, scale: 5, ballast_gib: 0, replicas: 1 };
 
 struct Database {
     shared_buffers_mib: u32,
@@ -68,8 +69,9 @@ pub(super) fn warm_start(case: &mut Case<'_>) -> Result<()> {
             sample
         })?;
 
-        let count =
-            |from_us| postgres::transactions_during(&app, from_us..from_us + WINDOW_US).map(f64::from);
+        let count = |from_us| {
+            postgres::transactions_during(&app, from_us..from_us + WINDOW_US).map(f64::from)
+        };
         let before = count(sample.during_us.start - WINDOW_US)?;
         let after = count(sample.frozen_us + sample.migration.freeze_us)?;
         println!("{before} transactions before, {after} after");
@@ -125,7 +127,11 @@ pub(super) fn interrupted(case: &mut Case<'_>) -> Result<()> {
         migrate(cluster, LARGE, &[])
     })?;
 
-    case.add("sent", "times", &[mib(sent_bytes(cluster, &source)? - sent_before) / mib(size_bytes)]);
+    case.add(
+        "sent",
+        "times",
+        &[mib(sent_bytes(cluster, &source)? - sent_before) / mib(size_bytes)],
+    );
     sample.during_us.start = 0;
     case.add("before_freeze", "ms", &[millis(sample.longest_wait_before_freeze_us(&clients))]);
     case.add("freeze", "ms", &[millis(sample.migration.freeze_us)]);
@@ -178,7 +184,12 @@ fn under_pgbench(
 }
 
 fn migrate(cluster: &Cluster, task: &str, flags: &[&str]) -> Result<Sample> {
-    timed_migration(cluster, task, &free_node(cluster, task, &cluster.task(CLIENT_TASK)?.node)?, flags)
+    timed_migration(
+        cluster,
+        task,
+        &free_node(cluster, task, &cluster.task(CLIENT_TASK)?.node)?,
+        flags,
+    )
 }
 
 /// Returns the replica's node.

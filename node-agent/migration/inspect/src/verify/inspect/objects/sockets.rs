@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
+use dray_fixups::sockets::is_within_task;
+use dray_process::kernel::KernelThread;
+use dray_process::sys::{socket, unacknowledged_bytes};
 use rustix::event::PollFlags;
 use rustix::io::ioctl_fionread;
 use rustix::net::{getpeername, getsockname};
@@ -15,20 +18,18 @@ use crate::verify::options::{self, Socket};
 use crate::verify::poll::events;
 use crate::verify::snapshot::{BACKLOG, FactSubject, Snapshot, join_values};
 use crate::verify::{Row, multicast, peers, socket_files};
-use dray_fixups::sockets::is_within_task;
-use dray_process::kernel::KernelThread;
-use dray_process::sys::{socket, unacknowledged_bytes};
 
 const KIND: &str = "family, type and protocol";
 
-/// The poll(2) events that are recorded for a socket, each with the name under which it is recorded.
+/// The poll(2) events that are recorded for a socket, each with the name under which it is
+/// recorded.
 pub(in crate::verify) const ERROR: (PollFlags, &str) = (PollFlags::ERR, "an error");
 const INPUT: (PollFlags, &str) = (PollFlags::IN, "something to read");
 const URGENT: (PollFlags, &str) = (PollFlags::PRI, "an urgent byte");
 const END: (PollFlags, &str) = (PollFlags::RDHUP, "the end of the input");
 
-/// Constants for `struct tcp_info`: the number of bytes to read, three TCP states, and the index of the word
-/// that holds a listener's backlog.
+/// Constants for `struct tcp_info`: the number of bytes to read, three TCP states, and the index of
+/// the word that holds a listener's backlog.
 const INFO_BYTES: usize = 32;
 const ESTABLISHED: u8 = 1;
 const CLOSED: u8 = 7;
@@ -43,7 +44,12 @@ pub(super) fn record(
 ) -> io::Result<()> {
     let subject = object.holder.subject();
     let socket = Socket::of(fd.as_fd())?;
-    into.record(Row::Sockets, subject, KIND, join_values([socket.family, socket.kind, socket.protocol]));
+    into.record(
+        Row::Sockets,
+        subject,
+        KIND,
+        join_values([socket.family, socket.kind, socket.protocol]),
+    );
     options::record(&socket, subject, context.container.side, into);
     if socket.family == libc::AF_UNIX {
         peers::record(&socket, subject, context.container, into)?;
@@ -59,8 +65,8 @@ pub(super) fn record(
     }
 }
 
-/// Returns whether a file descriptor was a non-listening TCP socket, according to the state recorded before
-/// the dump.
+/// Returns whether a file descriptor was a non-listening TCP socket, according to the state
+/// recorded before the dump.
 pub(in crate::verify) fn was_connection(had: &Snapshot, subject: FactSubject) -> bool {
     let is_tcp = |kind: &str| {
         [libc::AF_INET, libc::AF_INET6]
@@ -82,19 +88,27 @@ fn record_unix(
     if let Some(peer) = known.peer.and_then(|peer| context.sockets.get(&peer)) {
         into.record(Row::Sockets, subject, "the descriptor at the other end", peer);
     }
-    // An accepted connection loses its listener's address, as documented in the compatibility table.
-    if let Some(name) =
-        known.name.as_ref().filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
+    // An accepted connection loses its listener's address, as documented in the compatibility
+    // table.
+    if let Some(name) = known
+        .name
+        .as_ref()
+        .filter(|_| getpeername(socket.fd).is_err() || socket.kind == libc::SOCK_DGRAM)
     {
         into.record(Row::Sockets, subject, "the address", name.escape_debug());
         socket_files::record(socket.fd, subject, context.container.init, into);
     }
     if socket.listens {
         into.record(Row::Sockets, subject, BACKLOG, known.backlog);
-        // The agent freezes when no client is waiting to be accepted. If one slipped in, the server would see
-        // it as root, so record a fact that the target can't match.
+        // The agent freezes when no client is waiting to be accepted. If one slipped in, the server
+        // would see it as root, so record a fact that the target can't match.
         if !known.waiting.is_empty() && context.container.side == Side::Source {
-            into.record(Row::Peers, subject, "the user of a client that waits to be accepted", "known");
+            into.record(
+                Row::Peers,
+                subject,
+                "the user of a client that waits to be accepted",
+                "known",
+            );
         }
         return Ok(());
     }
@@ -108,7 +122,12 @@ fn record_unix(
     record_unread(socket, subject, into)
 }
 
-fn record_tcp(socket: &Socket<'_>, subject: FactSubject, side: Side, into: &mut Snapshot) -> io::Result<()> {
+fn record_tcp(
+    socket: &Socket<'_>,
+    subject: FactSubject,
+    side: Side,
+    into: &mut Snapshot,
+) -> io::Result<()> {
     let mut info = [0; INFO_BYTES];
     socket::get(socket.fd, (libc::IPPROTO_TCP, libc::TCP_INFO), &mut info)?;
     let (own, peer) = addresses(socket);
@@ -116,14 +135,21 @@ fn record_tcp(socket: &Socket<'_>, subject: FactSubject, side: Side, into: &mut 
     match info[0] {
         _ if socket.listens => {
             record_addresses((own, None), subject, into);
-            into.record(Row::Sockets, subject, BACKLOG, u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]));
+            into.record(
+                Row::Sockets,
+                subject,
+                BACKLOG,
+                u32::from_ne_bytes(info.as_chunks().0[BACKLOG_WORD]),
+            );
         }
         // On a connection within the task, data may keep flowing while the processes are frozen.
         ESTABLISHED if is_local => {
             record_addresses((own, peer), subject, into);
             record_events(socket, &[URGENT], subject, into)?;
         }
-        CLOSED if ioctl_fionread(socket.fd)? == 0 => record_events(socket, &[ERROR], subject, into)?,
+        CLOSED if ioctl_fionread(socket.fd)? == 0 => {
+            record_events(socket, &[ERROR], subject, into)?
+        }
         ESTABLISHED | CLOSE_WAIT if !is_local => {
             record_addresses((own, peer), subject, into);
             into.record(
@@ -134,8 +160,8 @@ fn record_tcp(socket: &Socket<'_>, subject: FactSubject, side: Side, into: &mut 
             );
             record_unread(socket, subject, into)?;
         }
-        // The kernel keeps advancing a connection that is opening or closing, so the source records nothing
-        // about it.
+        // The kernel keeps advancing a connection that is opening or closing, so the source records
+        // nothing about it.
         _ if side == Side::Target => record_addresses((own, peer), subject, into),
         _ => {}
     }
